@@ -1,14 +1,14 @@
 """Deduplication: a batch takes effect once, however often the log holds it. `Member.decided` applies the filter.
 
-Links duplicate, a forwarded batch is sent again until it has executed, and a new leader cannot know what is in flight.
-So the log may hold a batch twice, and the leader could only prevent that by waiting for messages that may never come.
-The second copy has no effect instead. The log before an entry determines whether it is a copy, so every replica decides
-a NOP at the same index, in every incarnation.
+Say that B forwards `INCR k` to the leader A, which appends it and dies. B cannot know whether the entry has survived,
+so it sends the batch to the new leader C, and the log may hold it twice. No leader can prevent that in every case,
+since links also duplicate and delay. The second copy is decided as a NOP instead. The log before an entry determines
+whether it is a copy, so all replicas agree on that, also after a restart.
 
-The memory is bounded. A batch is named by its origin, the origin's incarnation and a number that grows. For each origin
-a window of numbers below the highest is kept. A batch below the window or of an earlier incarnation is refused as well,
-and no client gets a wrong outcome by that. An origin whose batch was refused undecided knows that it never will be
-decided. No client waits for a batch of an earlier incarnation.
+The memory is bounded. A batch is named by its *origin*, the replica whose clients sent it, by the origin's
+*incarnation*, which grows with each restart, and by a number that grows. For each origin a window of numbers below the
+highest is kept. A batch below the window is refused as well: its origin sees that, and tells the clients that it was
+not applied. So is a batch of an earlier incarnation, whose clients lost their connections with the restart.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ class Dedup:
     def decided(self) -> Decided:
         """Return the state from which a later incarnation continues, once the log up to `upto` is compacted.
 
-        A restart without the rows would apply a late copy that the other replicas refuse. Without `refused` it would do
-        the same with a copy that is in its log.
+        Say that `INCR k` is entry 5, and B compacts its log up to 7 and restarts. Without the rows, B alone would apply
+        a copy that arrives as entry 12. Without `refused`, it would do the same with a copy that was entry 8 when the
+        rows were saved.
         """
         rows = [
             (origin, incarnation, highest, seen.to_bytes(seen.bit_length() + 7 >> 3, "little"))

@@ -55,7 +55,7 @@ class Election(abc.ABC):
         if self.state.quorum == 1:
             self.campaign(is_invited=True)
         elif self.state.is_first and not self.state.term:
-            self.campaign(is_invited=False)  # it may be late, and must not depose a leader
+            self.campaign(is_invited=False)  # not invited: the others may have elected a leader by now
         else:
             self._rest()
 
@@ -86,7 +86,9 @@ class Election(abc.ABC):
         if self.state.role is Role.LEADER or self.state.quorum == 1:
             return
         if self.state.has_first and not self.state.term and self._timeout_us < self.state.election_us():
-            # It was drawn before the round trips were known, and the first campaign may still be in flight.
+            # The timeout was drawn before the round trips were known, and is too short for them. The replica that
+            # campaigns first in a new epoch may still be on its way to winning, and a second candidate would only delay
+            # it.
             self._timeout_us = self.state.election_us() + self.state.rng.randrange(0, self.state.election_us())
         if self.state.now.mono_us < self._since_us + self._timeout_us:
             self._set_timer()
@@ -98,7 +100,8 @@ class Election(abc.ABC):
     def peer_down(self, peer: ReplicaId) -> None:
         """End the timeout soon if the link to the leader broke.
 
-        The leader may be dead, but a broken link alone does not make other replicas vote.
+        If the leader has died, clients need not wait for a whole timeout. If only this link has broken, the campaign
+        does no harm: the others still hear the leader, and ignore it.
         """
         state = self.state
         state.unlinked.add(peer)
@@ -128,7 +131,8 @@ class Election(abc.ABC):
     def _on_campaign(self, peer: ReplicaId) -> None:
         """Cease to follow `peer`, which asks for a later term and so has resigned.
 
-        Its bytes would go on counting as heartbeats. While it sends a snapshot, this replica would support no election.
+        The bytes of a leader's long message count as heartbeats. Say that A resigns and campaigns while it sends B a
+        snapshot. B would go on hearing "its leader", and would ignore every candidate until the snapshot had ended.
         """
         if peer == self.state.leader:
             self.state.leader = self._contact_us = None
@@ -136,7 +140,8 @@ class Election(abc.ABC):
     def _leader_is_alive(self) -> bool:
         """True if a leader was heard within an election timeout. Such a leader is not voted out (stickiness).
 
-        Otherwise a replica that alone has lost the leader would depose it, and all clients would wait for an election.
+        Say that only the link between C and the leader A breaks. If B voted for C, A would be deposed although it
+        works, and all clients would wait for an election. Then A would miss its new leader C, and do the same in turn.
         """
         state = self.state
         if state.role is Role.LEADER:

@@ -3,10 +3,11 @@
 Entries that have not executed or are not durable are in memory. The others are read from disk when a follower lags. The
 terms of all entries are in memory, as the few indices at which they change. Indices begin at 1; entry 0 has term 0.
 
-Once a majority holds the snapshot of a checkpoint, the engine stops reading the entries before it (`Compact`). The last
+Once a majority has a snapshot of the state, the engine stops reading the entries that it covers (`Compact`). The last
 of them becomes the *base*, which Raft calls the snapshot index, and the log begins after it. The term of the base is
-still needed, to compare logs. So is the state of `Dedup`, which cannot be rebuilt without the entries. One record has
-all three. A replica that still lacks such entries gets a snapshot, and the record with it (`Install`).
+still needed, to compare logs. So is the state of `Dedup`, which says which batches the log has held already, and cannot
+be rebuilt without the entries. One record has all three. A replica that still lacks such entries gets a snapshot, and
+the record with it (`Install`).
 
 `Member` owns the log, and emits its saves.
 """
@@ -116,7 +117,7 @@ class Entries(abc.ABC):
         self._view = view
         self._entries: dict[int, Entry] = {}
         self._unsynced: deque[tuple[int, int]] = deque()
-        """Pairs of (mark, index): the entries up to the index are on disk once the save with that mark is."""
+        """Pairs of (`write_seq`, index): the entries up to the index are on disk once that save is."""
         self.base = base.behind
         """The index of the last entry before the log. It is committed, and has executed here."""
         first = entry_key(base.behind + 1)
@@ -143,7 +144,7 @@ class Entries(abc.ABC):
 
     @abc.abstractmethod
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
-        """Put an entry at `index`, by the save with that mark. Return the indices of the entries that it drops."""
+        """Put an entry at `index`, by the save `write_seq`. Return the indices of the entries that it drops."""
 
     @abc.abstractmethod
     def contradicting(self, base: Base) -> range:
@@ -169,22 +170,23 @@ class Entries(abc.ABC):
     def _discount(self, last: int) -> None:
         """Count no entry after `last` as durable until it is saved again.
 
-        The disk may hold other entries at those indices. A leader that counted them as its own copies would commit a
-        write that too few disks have.
+        Say that B's disk has `SET k old` as entry 9, and B replaces it by `SET k new` and then leads. If entry 9 still
+        counted as durable, B would commit it with one follower's copy before its own sync. After a power cut, only one
+        disk of three would have an acknowledged write.
         """
         self.durable = min(self.durable, last)
         self._unsynced = deque((write_seq, min(index, last)) for write_seq, index in self._unsynced)
 
     def synced(self, write_seq: int) -> None:
-        """Raise `durable`, now that the saves up to that mark are on disk."""
+        """Raise `durable`, now that the saves up to `write_seq` are on disk."""
         while self._unsynced and self._unsynced[0][0] <= write_seq:
             self.durable = max(self.durable, self._unsynced.popleft()[1])
 
     def evict(self, executed: int) -> None:
         """Drop from memory the entries up to `executed` that are on disk.
 
-        Until then the disk has nothing at that index, or the entry that was replaced, and a follower would be sent
-        that.
+        An entry can execute before this disk has it, since other disks committed it. If it left the memory then, a
+        follower that lags would be sent what the disk has at that index: nothing, or the entry that was replaced.
         """
         upto = min(executed, self.durable)
         while self._lowest <= upto:
@@ -273,8 +275,9 @@ class Log(Entries):
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
         """Make `entry` the last one, at `index`. Return the indices of the entries that this drops.
 
-        The entries after a replaced one followed another history. If they stayed, `holds` would take this log for that
-        of their leader, and replicas would run different commands at one index.
+        Say that this log has entries 8 and 9 from the leader A, and the leader C replaces entry 8. If 9 stayed, `holds`
+        would take the log for A's up to 9, although entry 8 differs. Under a later leader with A's log, this replica
+        alone would execute C's command at 8.
         """
         assert index <= self.last + 1, f"entry {index} would leave a gap after entry {self.last}"
         dropped = self.cut(index - 1) if index <= self.last else range(0)

@@ -6,8 +6,9 @@ changes, when the link broke, and now and then. This is safe because a batch tak
 holds it (`dedup`). It is needed because a leader may be lost with everything that was sent to it.
 
 A batch that was never sent, because no leader was known by its deadline, is rejected: it was certainly not applied. A
-batch that was sent is settled by its decision, even after its deadline. By then its clients know that the outcome is
-unknown, and later commands of their connections wait until it is known.
+batch that was sent stays open even after its deadline. Say that `SET k 1` times out, and its client is told that the
+outcome is unknown and goes on with `SET k 2`. The first may still be on its way to a leader, and would undo the second.
+So the second waits until the first is decided.
 """
 
 from __future__ import annotations
@@ -76,8 +77,9 @@ class Forwarding:
     def _offer(self, own: Own) -> None:
         """Append the batch here or send it to the leader. Hold it while no leader is known.
 
-        A rejection tells the client that its command was not applied, and it may send the command again. So a batch is
-        rejected only if no copy has left, or if `Dedup` will refuse them all.
+        A rejection tells the client that its command was not applied, so it may send its `INCR k` again. If a copy of
+        the first were still on its way to the leader, k would grow twice. So a batch is rejected only if no copy has
+        left, or if `Dedup` will refuse them all.
         """
         state, name = self.state, own.batch.name
         if state.dedup.knows(name):
@@ -109,7 +111,8 @@ class Forwarding:
 
         A replica that does not lead, or is about to hand over, stays silent. The origin then asks the next leader.
 
-        A batch that names another origin is ignored: it would use up that origin's number in `Dedup`.
+        A batch that names another origin is ignored. If B forwarded one under C's number 7, C's own batch 7 would later
+        pass for a copy of it, and never take effect.
         """
         batch = message.payload
         if batch.name.origin != self.state.origins[peer]:
@@ -126,8 +129,9 @@ class Forwarding:
     def renew(self) -> None:
         """Send the open batches of earlier terms again, once in each term.
 
-        Once the term is settled here, everything that its leader took over is decided. A batch of an
-        earlier term that is still open is not in the log then.
+        This waits until the term is *settled*: all entries that the new leader took over from earlier terms are decided
+        here. A batch that is still open then did not survive the change of leaders. Sending earlier would be safe, but
+        would mostly send batches that the log has.
         """
         state = self.state
         if self._renewed != state.term and state.leader is not None and state.settled:
@@ -152,7 +156,9 @@ class Forwarding:
     def _due_us(self, own: Own, wait_us: int) -> int:
         """Return the monotonic time at which a batch is sent again.
 
-        Links keep order. So while earlier batches are being decided, this one is queued behind them, not lost.
+        Links keep order. Say that batches 1 to 50 were sent at once over a slow link, and 20 has just been decided.
+        Then 50 is queued and not lost, and a copy would only lengthen the queue. So its wait begins again with each
+        such decision.
         """
         if own.sent_us is None:
             return 0

@@ -5,8 +5,9 @@ waits for the execution of that index sees everything that was answered before t
 leader for an index only, and answers the read itself. While enough rounds are in flight, further reads share the next
 one. There are no leases, so no clock is trusted.
 
-A request and its answer name the incarnation that asked. Otherwise a late answer to an earlier incarnation could be
-taken for one to a read with the same number, and its index would be too old.
+A request and its reply name the incarnation that asked, since reads are numbered anew after a restart. Say that B asks
+for its read 1, restarts, and asks for a new read 1. The late reply to the first would serve the second, with an index
+from before writes that have been acknowledged since.
 """
 
 from __future__ import annotations
@@ -72,8 +73,8 @@ class Reads:
     def leader_known(self) -> None:
         """Ask the new leader for an index for every open read.
 
-        The rounds of earlier terms are dropped. Each term numbers its rounds anew, so new answers would confirm an old
-        index.
+        The rounds of earlier terms are dropped. Each term numbers its rounds anew, so the replies to round 5 of this
+        term would confirm the index that round 5 of an earlier term had noted, and a read would miss all writes since.
         """
         self._waiting, self._rounds = [], deque()
         self._ask(list(self.open))
@@ -119,11 +120,13 @@ class Reads:
     def proceed(self) -> None:
         """Answer the reads that a quorum has confirmed, and begin a round for those that wait.
 
-        Without the round, a leader that was deposed and does not know it would answer with old values. A read joins no
-        round that is in flight: that one may have been answered before a new leader acknowledged a write.
+        Say that A is cut off, and C is elected and acknowledges `SET k new`. A still believes that it leads, and
+        without a round it would reply to `GET k` with the old value. A read joins no round that is in flight: B may
+        have confirmed that one just before it voted for C.
 
-        No round begins before the term is settled. Until then the commit index may lack writes that the last leader has
-        acknowledged (6.4, step 1).
+        No round begins before this leader has committed the entries that it took over (`settled`). The last leader may
+        have acknowledged a write and died before it told anyone of the commit, and the read would miss it (6.4, step
+        1).
         """
         confirmed = self.lead.confirmed()
         while self._rounds and self._rounds[0].round <= confirmed:

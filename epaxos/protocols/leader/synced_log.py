@@ -58,8 +58,9 @@ class History(BallotMember):
     def save_synced(self) -> None:
         """Record that the log is that of this term. Saves are durable in order, so the entries are on disk first.
 
-        With this record first, a crash could leave a short log that ranks best. Its replica would lead, and the others
-        would drop acknowledged writes.
+        Say that C leads term 3 with entries up to 9, and B has those up to 5. If B saved "synced with 3" first and
+        crashed, its short log would rank above A's, which has all nine from term 1. B could lead next, and A would drop
+        the acknowledged writes 6 to 9.
         """
         self.synced = self.term
         self._save_term(SYNCED_KEY)
@@ -75,8 +76,9 @@ class History(BallotMember):
 class HistoryLeadership(BallotLeadership):
     """A leader that counts the copies of synced followers only.
 
-    An election ranks the log of any other follower by an earlier term. So it may choose a log without these entries,
-    even if that follower takes part, and an acknowledged write would be lost.
+    Say that C leads term 3, and B has copied its entry 9, but is still synced with term 1 only. A is synced with term
+    2, and has another entry 9. If B's copy counted, C would acknowledge the write. Once C has died, an election between
+    A and B chooses A's log by its term, and the write is lost.
     """
 
     def __init__(self, state: History) -> None:

@@ -12,17 +12,17 @@ from epaxos.protocols.paxos.state import State
 
 
 class Follow:
-    """Handles the messages of the promised ballot's leader. Every answer waits for the disk.
+    """Handles the messages of the promised ballot's leader. Every acknowledgement waits for the disk.
 
-    The leader counts an answer as a vote. One that a power cut could take would leave an acknowledged write on too few
-    disks for the next phase 1 to find it.
+    The leader counts `Accepted` as a vote. Say that A replied to its client on B's vote, and a power cut took that
+    vote. Once A has died, the phase 1 of B and C would find the slot empty, and the write would be lost.
     """
 
     def __init__(self, state: State) -> None:
         self.state = state
 
     def on_accept(self, peer: ReplicaId, message: Accept) -> None:
-        """Vote for the payload, and answer. A slot that is known to be chosen has this payload already."""
+        """Vote for the payload, and acknowledge it. A slot that is known to be chosen has this payload already."""
         state, slot = self.state, message.slot
         if slot > state.commit and not state.log.has_vote(slot, message.ballot):
             state.put(slot, Entry(message.ballot, message.payload))
@@ -41,7 +41,8 @@ class Follow:
     def _learn(self, commit: int) -> None:
         """Decide chosen slots, as far as the votes here are of the leader's ballot.
 
-        A vote of a lower ballot may be for another payload, which this replica alone would execute.
+        Say that this replica voted for A's x in slot 9. The next leader C has chosen y there, and its Accept was lost.
+        When C says that slot 9 is chosen, this replica alone would execute x.
         """
         self.state.commit_upto(min(commit, self.state.log.matched))
 

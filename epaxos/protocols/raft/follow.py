@@ -14,12 +14,14 @@ from epaxos.protocols.raft.state import State
 def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Handle an entry or a heartbeat from the leader of this term.
 
-    An entry is taken only behind the leader's predecessor, so the answer vouches for the whole log up to it. An entry
-    of another term at its index is replaced, or this replica would acknowledge one batch and execute another. An equal
-    one stays, with all behind it: a late copy must not drop entries that were acknowledged since.
+    An entry is taken only behind the leader's predecessor, so the acknowledgement vouches for the whole log up to it.
+    An entry of another term at its index is replaced, or this replica would acknowledge one batch and execute another.
+    An equal one stays, with all behind it. Say that entries 8 and 9 are acknowledged, and a late copy of 8 arrives.
+    Cutting the log there would drop 9, which the leader has counted.
 
-    The answer waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being written. The
-    leader counts it as a copy, and a power cut would take a write whose client has been answered.
+    The acknowledgement waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being
+    written. Say that the leader A counted B's copy and replied to its client, and a power cut took that copy. B and C
+    could then elect a leader without the write.
     """
     log = state.log
     index = message.prev_index
@@ -30,14 +32,15 @@ def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
         index += 1
         if not log.holds(index, message.entry_term):
             state.put(index, Entry(message.entry_term, message.payload))
-    # commit only as far as this message showed the logs to be equal: later entries may differ from the leader's
+    # Commit only as far as this message has shown the logs to be equal. Say that it matches entry 7 and reports the
+    # commit index 9. Entries 8 and 9 here may be left from a deposed leader, and must not execute.
     state.commit_upto(min(message.commit, index))
     if message.payload is not None or message.round:
         state.send((peer,), _answer(state, message, ok=True, index=index))
 
 
 def refuse_term(state: State, peer: ReplicaId, message: AppendEntries) -> None:
-    """Refuse a message of an old term. The answer deposes its sender."""
+    """Refuse a message of an old term. The refusal deposes its sender."""
     state.send((peer,), _answer(state, message, ok=False, index=message.prev_index))
 
 

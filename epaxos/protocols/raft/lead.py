@@ -16,7 +16,7 @@ from epaxos.protocols.raft.state import State
 
 
 class Lead(Leadership):
-    """The leader's role in Raft: it sends AppendEntries, and counts the answers."""
+    """The leader's role in Raft: it sends AppendEntries, and counts the acknowledgements."""
 
     state: State
 
@@ -37,10 +37,10 @@ class Lead(Leadership):
         )
         state.send(peers, message, NOTHING)
 
-    # -- answers
+    # -- acknowledgements
 
     def on_append_ok(self, peer: ReplicaId, message: AppendOK) -> None:
-        """Read a follower's answer of this term."""
+        """Read a follower's acknowledgement or refusal of this term."""
         progress = self._on_reply(peer, message.round)
         if message.ok:
             progress.agrees(message.index, self.state.now.mono_us)
@@ -65,9 +65,10 @@ class Lead(Leadership):
     def _committable(self) -> int:
         """Count copies only for an entry of this term.
 
-        An entry of an older term may be on a majority and still be replaced (Figure 3.7; Figure 8 of the paper): voters
-        compare the last terms first, so a candidate that lacks it may win with an entry of a term in between. Its
-        client would have been answered for a lost write. An entry of this term behind it rules that candidate out.
+        An entry of an older term may be on a majority and still be replaced (Figure 3.7; Figure 8 of the paper). Say
+        that A appends x as entry 9 in term 1, and C appends y there in term 2, and neither sends it. A leads term 3,
+        and copies x to B. If A replied to x's client now and died, C would still win B's vote, since voters compare the
+        last terms first, and would overwrite x. Once B also has an entry of term 3, it refuses C.
         """
         state, index = self.state, super()._committable()
         if index > state.commit and state.log.term(index) == state.term:

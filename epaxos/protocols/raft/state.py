@@ -46,8 +46,8 @@ class State(Member):
     def enter(self, term: int) -> None:
         """Move to a later term, without a vote in it.
 
-        Term and vote are one record. A restart that found the term without its vote would vote again, and the term
-        could have two leaders.
+        Term and vote are one record. Say that B votes for A in term 5, and a restart finds the term without the vote. B
+        could vote for C too, and term 5 would have two leaders.
         """
         super().enter(term)
         self.vote = None
@@ -57,7 +57,8 @@ class State(Member):
     def settled(self) -> bool:
         """True if an entry of this term is committed, and with it all that earlier terms may have committed.
 
-        Reads wait for that. Before, the commit index may lack a write that the last leader has acknowledged.
+        Reads wait for that. Say that A commits `SET k new`, replies, and dies before B hears of the commit. B leads
+        next, with a commit index below that entry, so a read that it served at once would return the old value.
         """
         return self.log.term(self.commit) == self.term
 

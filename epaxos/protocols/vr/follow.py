@@ -13,10 +13,10 @@ from epaxos.protocols.vr.state import State
 
 
 class Follow:
-    """Handles the messages of this view's primary. Every answer waits for the disk.
+    """Handles the messages of this view's primary. Every acknowledgement waits for the disk.
 
-    The primary counts PrepareOK as a copy. If a power cut could take the operation, an acknowledged write might be in
-    no log of the next view change.
+    The primary counts PrepareOK as a copy. Say that A replied to its client on B's copy, and a power cut took that
+    copy. Once A has died, the view change of B and C would find the write in no log.
     """
 
     def __init__(self, state: State) -> None:
@@ -29,7 +29,7 @@ class Follow:
             self._answer(peer, message.op, 0)
 
     def on_operation(self, peer: ReplicaId, message: Prepare | NewState) -> None:
-        """Append an operation of this view or of an earlier one, if it is the next, and answer."""
+        """Append an operation of this view or of an earlier one, if it is the next, and acknowledge it."""
         view = message.view if isinstance(message, Prepare) else message.op_view
         self.state.take(message.op, Entry(view, message.payload))
         self._learn(message.commit)
@@ -44,15 +44,17 @@ class Follow:
     def _learn(self, commit: int) -> None:
         """Commit as far as the log is known to be the primary's.
 
-        The operations after that are of an earlier view. They may differ, and this replica alone would execute them.
+        Say that the old primary left x here as operation 9, and the new one has committed y there. When the commit
+        number 9 arrives before y does, this replica alone would execute x.
         """
         self.state.commit_upto(min(commit, self.state.matched))
 
     def _answer(self, peer: ReplicaId, sent: int, round_: int) -> None:
-        """Ask for what is missing, or acknowledge. Only a normal backup sends PrepareOK, the answer that counts.
+        """Ask for what is missing, or acknowledge. Only a normal backup sends PrepareOK, which counts as a copy.
 
-        A view change ranks any other log by an earlier view, and may pass it over with a write that it helped to
-        commit.
+        A backup is *normal* once its disk has the whole log with which this view began. A view change prefers the log
+        with the latest normal view. Say that B's copy helped to commit a write in view 3 while B was last normal in
+        view 1. Once the primary has died, A's log of view 2 would win against B's, without the write.
         """
         state = self.state
         if sent > state.matched:

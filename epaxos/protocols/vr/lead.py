@@ -1,4 +1,8 @@
-"""The primary of VR, in normal operation and as the source of state transfers (4.1, 5.2 of the paper)."""
+"""The primary of VR, in normal operation and as the source of state transfers (4.1, 5.2 of the paper).
+
+The primary is the leader of a *view*, and the backups are its followers. A backup is *normal* once its disk has the
+whole log with which the view began. Until then it gets StartView again with each heartbeat, since that may be lost.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +45,13 @@ class Lead(HistoryLeadership):
         self._acknowledged(peer, message.op, message.round, counts=True)
 
     def on_new_state_ok(self, peer: ReplicaId, message: NewStateOK) -> None:
-        """Only open the window. A view change ranks this log by an earlier view, and a restart may shorten it.
+        """Let more operations be sent to a backup that is not normal yet, without counting its copy.
 
-        A write that was committed with this copy could be lost. That holds even if the sender is normal by now, since
-        the answer may be from before its restart.
+        A view change prefers the log with the latest normal view. Say that B's copy helped to commit a write in view 3
+        while B was last normal in view 1. Once this primary has died, A's log of view 2 would win against B's, without
+        the write.
+
+        The copy does not count even if B is normal by now. The message may be from before a restart of B, after which B
+        may have dropped the end of its log.
         """
         self._acknowledged(peer, message.op, message.round, counts=False)

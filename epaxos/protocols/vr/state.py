@@ -1,8 +1,12 @@
 """The durable state of a VR replica: its view, its last normal view (`synced`), and its log.
 
-In the paper a state transfer begins by cutting the log back to the commit number. That drops operations which the
-replica has acknowledged, and a view change may then lose them. Here the transfer begins at the same place, but cuts
-nothing: an operation is dropped only in the save that brings a different one, or once the whole new log is saved.
+A replica is *normal* in a view once its disk has the log with which that view began. A *state transfer* brings it that
+log.
+
+In the paper a state transfer begins by cutting the log back to the commit number. Say that A has committed operation 9
+with B's copy, and B has not heard of the commit. B cuts 9 for a transfer, and A dies before it ends. The view change of
+B and C then loses an acknowledged write. Here the transfer begins at the same place, but cuts nothing: an operation is
+dropped only in the save that brings a different one, or once the whole new log is saved.
 """
 
 from __future__ import annotations
@@ -58,9 +62,10 @@ class State(History):
     def _become_normal(self) -> None:
         """Once the log has reached `goal`, drop the entries after `matched`, and save this view as normal.
 
-        A view change prefers the latest normal view, and then the longest log. Normal too early, this log could win
-        without committed operations. With its old tail, it could win against operations that this view commits at those
-        numbers.
+        A view change prefers the latest normal view, and then the longest log. Say that the view began with operations
+        up to 9. If this replica were normal with only 5, it would win against a full log of an earlier view, and 6 to 9
+        would be lost. If it kept its operations 10 to 12 of an earlier view, it would win against a log in which this
+        view has committed another 10.
         """
         if not self.is_synced and self.goal is not None and self.matched >= self.goal:
             self.cut(self.matched)

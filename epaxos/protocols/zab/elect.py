@@ -1,5 +1,9 @@
 """The leader election and the discovery phase of Zab.
 
+An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index of an entry. A replica's *accepted*
+epoch is its promise to take nothing from earlier leaders. Its *current* epoch is the last one whose initial history it
+has.
+
 Looking replicas pass on the best vote that they have heard: the highest current epoch, then the highest zxid. This
 saves nothing and promises nothing. Safety rests on discovery: a majority accepts the winner's new epoch, and shows that
 it has no better history. So no history ever travels to the leader.
@@ -112,8 +116,8 @@ class Elect(BallotElection):
     def on_new_epoch(self, peer: ReplicaId, message: NewEpoch) -> None:
         """Accept an epoch that is not over.
 
-        The report waits for the epoch to be durable. The leader relies on this history's taking no more proposals of
-        earlier epochs: one could be committed that the new history lacks.
+        The report waits for the epoch to be durable. Say that B reports its history to C, and forgets the epoch in a
+        power cut. B could then help the old leader A to commit a write that C's history lacks.
         """
         state = self.state
         if message.epoch < state.term:
@@ -134,8 +138,9 @@ class Elect(BallotElection):
         """Make this history the epoch's, if it is the best of a majority.
 
         A majority includes a replica with every committed transaction. The votes do not show that this history has
-        them: a voter may have helped the old leader to commit more since. So a follower with a better history does not
-        count. It would be told to truncate an acknowledged write.
+        them. Say that B votes for C, and then still acknowledges a write of the old leader A, which replies to its
+        client. If B counted now, C would lead and tell B to truncate that write. So a follower with a better history
+        does not count.
         """
         state = self.state
         behind = sum((each.current, each.zxid_epoch, each.counter) <= state.rank for each in state.reports.values())

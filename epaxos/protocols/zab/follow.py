@@ -1,5 +1,9 @@
 """The follower of Zab: it synchronises with the leader, and then appends proposals in order.
 
+An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index of an entry. The follower *reports*
+its last zxid, and the leader replies with Diff if it has that entry, with Trunc if not, and with Snap if it has
+compacted it. Elections prefer the highest *current* epoch: the last one whose initial history a replica has.
+
 It saves the history, then its current epoch, and then acknowledges the new leader. With the epoch first, a crash leaves
 a short history that wins the next election (ZOOKEEPER-4643). With the acknowledgement first, the leader commits
 transactions that a crash can take from this disk (ZOOKEEPER-4646).
@@ -16,10 +20,10 @@ from epaxos.protocols.zab.state import State
 
 
 class Follow:
-    """Handles the messages of the accepted epoch's leader. Every answer waits for the disk.
+    """Handles the messages of the accepted epoch's leader. Every acknowledgement waits for the disk.
 
-    The leader counts an acknowledgement as a copy. If a power cut could take the proposal, an acknowledged write might
-    be in no history of the next discovery.
+    The leader counts it as a copy. Say that A replied to its client on B's copy, and a power cut took that copy. Once A
+    has died, B and C would elect a leader without the write.
     """
 
     def __init__(self, state: State) -> None:
@@ -38,7 +42,8 @@ class Follow:
     def on_trunc(self, peer: ReplicaId, message: Trunc) -> None:
         """Drop the transactions that the leader certainly lacks, and report again.
 
-        A late copy names another last zxid, and drops nothing. It would take proposals that were acknowledged since.
+        The message names the last zxid for which it is meant. Say that this replica has truncated to 5, and has since
+        acknowledged the proposals 6 to 9. A late copy of the Trunc must not drop those.
         """
         state = self.state
         if (message.zxid_epoch, message.counter) == state.zxid:
@@ -76,8 +81,9 @@ class Follow:
     def _has(self, leader: ReplicaId, counter: int) -> bool:
         """Return whether the history is the leader's up to `counter`. If not, ask for a synchronisation.
 
-        Before the leader's Diff, the history may end in proposals that were never committed, and this replica would
-        acknowledge and execute them as the leader's. After a lost proposal it would acknowledge a history with a gap.
+        Say that the old leader left x here as entry 9, and the new one has y there. Before the leader's Diff, this
+        replica would acknowledge entry 9 as a copy of y, and execute x. After a lost proposal it would acknowledge a
+        history with a gap.
         """
         if self.state.is_prefix and counter <= self.state.log.last:
             return True

@@ -1,5 +1,9 @@
 """The leader of Zab: it synchronises followers by DIFF, TRUNC and SNAP, and then broadcasts.
 
+An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index (`counter`) of an entry. A follower
+*reports* its last zxid. It gets the entries after that (Diff), is told to drop entries that the leader lacks (Trunc),
+or needs a snapshot (Snap). It is *synced* once it has the history with which this epoch began.
+
 Primary order: a leader proposes nothing before a majority has its initial history, which commits that history. Its own
 proposals then commit in the order of their counters. The engine keeps the commands of one client in FIFO order.
 """
@@ -62,8 +66,8 @@ class Lead(HistoryLeadership):
     def _synchronise(self, peer: ReplicaId) -> None:
         """Answer the follower's last report with Diff, Trunc or Snap. Without a report, send NewEpoch again.
 
-        Diff needs the whole zxid to match. A proposal with the same counter and another epoch is another transaction,
-        which the follower would keep and execute.
+        Diff needs the whole zxid to match. Say that the follower ends with x as entry 9 of epoch 1, and this history
+        has y as entry 9 of epoch 2. If the counter were enough, the follower would keep x and execute it.
         """
         state, log, epoch, report = self.state, self.state.log, self.state.term, self.state.reports.get(peer)
         if report is None:
@@ -123,8 +127,9 @@ class Lead(HistoryLeadership):
     def on_ack(self, peer: ReplicaId, message: Ack) -> None:
         """Record an acknowledgement. Before AckNewLeader it only serves flow control.
 
-        Until then an election ranks the follower by an earlier epoch, and may choose a history without the write that
-        its copy helped to commit.
+        An election prefers the history that is synced with the latest epoch. Say that B's copy helped to commit a write
+        in epoch 3 while B was last synced with epoch 1. Once this leader has died, A's history of epoch 2 would win
+        against B's, without the write.
         """
         self._acknowledged(peer, message.counter, message.round, counts=peer in self.synced)
 

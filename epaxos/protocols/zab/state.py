@@ -1,4 +1,8 @@
-"""The durable state of a Zab replica: its accepted epoch (`term`), its current epoch (`synced`), and its history."""
+"""The durable state of a Zab replica: its accepted epoch (`term`), its current epoch (`synced`), and its history.
+
+An *epoch* is a term, and a *history* is a log. The accepted epoch is a promise to take nothing from earlier leaders.
+The current epoch is the last one whose initial history is on this disk.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,9 @@ from epaxos.protocols.zab.messages import AckEpoch
 class State(History):
     """The state of one Zab replica.
 
-    Histories rank by the current epoch first. A leader commits the history that it took over without giving it new
-    zxids, so only that epoch shows that it supersedes the others.
+    Histories rank by the current epoch first. Say that A has x as entry 9 from epoch 1, and C has y there from epoch 2.
+    A leads epoch 3, and commits x with B, under its old zxid. By zxids alone C would win against B, and overwrite x.
+    Only B's current epoch, 3, shows that x is newer.
     """
 
     TERM = "epoch"
@@ -41,7 +46,8 @@ class State(History):
     def report(self, leader: ReplicaId) -> None:
         """Tell the leader where the history ends, once that and the accepted epoch are on disk.
 
-        A replica that forgot the epoch in a crash could help the old leader to commit a write that the new one lacks.
+        Say that B reported to C, and forgot the epoch in a power cut. B could then help the old leader A to commit a
+        write that C's history lacks.
         """
         zxid_epoch, counter = self.zxid
         self.send((leader,), AckEpoch(epoch=self.term, current=self.synced, zxid_epoch=zxid_epoch, counter=counter))
