@@ -1,4 +1,4 @@
-"""The scenario files of Paxos, VR and Zab, each with the bugs that it must tell of."""
+"""The scenario files of Paxos, VR, Zab and compacted logs, each with the bugs that it must tell of."""
 
 from __future__ import annotations
 
@@ -134,6 +134,46 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
             "zab-late-trunc",
             "a late copy of TRUNC drops proposals of the present leader",
             ("follow", "if (message.zxid_epoch, message.counter) == state.zxid:", "if True:"),
+        ),
+    ),
+    (
+        "raft/the-term-of-the-base",
+        of_leader(
+            "raft-base-without-term",
+            "a restart forgets the term of the last compacted entry",
+            ("leader.entries", "self._terms = [base.term]", "self._terms = [0]"),
+        ),
+    ),
+    (
+        "raft/a-late-copy-after-compaction",
+        of_leader(
+            "raft-once-deleted",
+            "a restart forgets which batches the compacted log had, and a late copy takes effect",
+            ("leader.dedup", "sorted(self.refused), rows)", "sorted(self.refused), [])"),
+        ),
+    ),
+    (
+        "raft/a-refused-batch-stays-refused",
+        of_leader(
+            "raft-refusals-deleted",
+            "a restart forgets which entries had no effect, and applies them",
+            ("leader.dedup", "sorted(self.refused), rows)", "[], rows)"),
+        ),
+    ),
+    (
+        "raft/a-refusal-after-compaction",
+        of_leader(
+            "raft-back-before-the-begin",
+            "a refusal takes a leader back to entries that it has compacted",
+            ("lead", "max(progress.match, log.base)", "progress.match"),
+        ),
+    ),
+    (
+        "raft/a-refusal-after-compaction",
+        of_leader(
+            "raft-sends-the-deleted",
+            "a leader compacts entries that it was about to send to a follower again",
+            ("leader.protocol", "self.lead.shortened()", "pass"),
         ),
     ),
 )

@@ -1,89 +1,24 @@
-"""Raft logs whose begin is deleted: by chance, with the bugs that chance must find, and some sequences by hand."""
+"""Compacted Raft logs, in sequences by hand. `tests/scenarios/raft` has those with restarts and late messages."""
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
-from pathlib import Path
+from random import Random
 
 import pytest
 
 from epaxos import cbor
 from epaxos.errors import StorageError
-from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now
+from epaxos.ids import Frontier
+from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now, ProtocolConfig, Start
 from epaxos.protocols.leader.entries import BASE_KEY, Base, encode_base, entry_key
 from epaxos.protocols.leader.member import ERASED_FOR_EACH, index_id
 from epaxos.protocols.leader.protocol import TICK
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
+from epaxos.protocols.raft.protocol import Raft
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import ByHand, append
-from epaxos.testing.mutants import MUTANTS, Mutant
-from tests.unit.protocols.raft_by_chance import Chance, Replica, run
 from tests.unit.protocols.raft_by_hand import elected, led, raft, silence
-
-SEEDS_MAX = 200
-KNOWN = ("raft-begin-unsaid", "raft-begin-said-later", "raft-deletes-what-is-read", "raft-looks-before-the-begin")
-"""Those of the registry. The simulator finds them as well."""
-
-
-def _rare(name: str, story: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name=name, story=story, edits=((f"epaxos.protocols.{module}", old, new),), protocol="raft")
-
-
-BUGS = (
-    *(mutant for mutant in MUTANTS if mutant.name in KNOWN),
-    _rare(
-        "base-without-term",
-        "a replica that deleted the begin of its log does not know the last term before it after a restart",
-        *("leader.entries", "        self._terms = [base.term]\n", "        self._terms = [0]\n"),
-    ),
-    _rare(
-        "once-deleted",
-        "which batches the log had is deleted with its begin, and a late copy takes effect after a restart",
-        *(
-            "leader.dedup",
-            "return Decided(self.upto, sorted(self.refused), rows)",
-            "return Decided(self.upto, self.refused, [])",
-        ),
-    ),
-    _rare(
-        "refusals-deleted",
-        "a copy of a batch that the log still has is not known as one after a restart, and takes effect",
-        *(
-            "leader.dedup",
-            "return Decided(self.upto, sorted(self.refused), rows)",
-            "return Decided(self.upto, [], rows)",
-        ),
-    ),
-    _rare(
-        "back-before-the-begin",
-        "a late refusal takes a leader back to entries that it has deleted",
-        *("raft.lead", "held = max(progress.match, log.base)", "held = progress.match"),
-    ),
-    _rare(
-        "sends-the-deleted",
-        "a leader deletes entries that it was about to send to a follower again",
-        *("leader.protocol", "            self.lead.shortened()\n", "            pass\n"),
-    ),
-)
-"""The others need late copies of messages, which the simulator has too rarely."""
-
-
-@pytest.mark.parametrize("seed", range(12))
-@pytest.mark.thorough
-def test_replicas_agree_whatever_is_deleted_meanwhile(seed: int) -> None:
-    assert run(seed).deletions
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("mutant", BUGS, ids=lambda each: each.name)
-def test_chance_finds_every_bug_in_deletion(mutant: Mutant) -> None:
-    script = Path(__file__).with_name("raft_sabotaged.py")
-    command = [sys.executable, str(script), str(SEEDS_MAX), json.dumps(mutant.edits)]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("seed "), f"{mutant.name} lived through {SEEDS_MAX} seeds: {mutant.story}"
 
 
 def _executes(cluster: ByHand, commands: int, at: int = 0) -> None:
@@ -196,17 +131,22 @@ def test_a_leader_does_not_return_to_what_it_has_deleted() -> None:
     assert progress.match == 8 and raft(cluster, 2).state.executed == 8
 
 
+def _start(disk: MemoryDisk) -> None:
+    protocol = Raft(ProtocolConfig(me=0, n=3, window=8, retry_us=10_000), Random(0), disk)
+    protocol.step(Now(0, 0), Start(incarnation=2, executed=Frontier((0, 0, 0), frozenset())))
+
+
 def test_records_that_do_not_fit_together_are_refused() -> None:
     disk = MemoryDisk()
     disk.write(WriteBatch(((BASE_KEY, cbor.dumps([2, 0, 0, []])),), (), 1))
     disk.sync()
     with pytest.raises(StorageError, match="where the log begins"):
-        Replica(Chance(0), 0, disk, 2)
+        _start(disk)
     disk.write(WriteBatch(((BASE_KEY, encode_base(Base(5, 1))), (entry_key(7), b"")), (), 2))
     disk.sync()
     with pytest.raises(StorageError, match="entry 7 after entry 5"):
-        Replica(Chance(0), 0, disk, 2)
+        _start(disk)
     disk.write(WriteBatch((), (entry_key(7),), 3))
     disk.sync()
     with pytest.raises(StorageError, match="0 entries have executed, and the log begins after entry 5"):
-        Replica(Chance(0), 0, disk, 2)
+        _start(disk)
