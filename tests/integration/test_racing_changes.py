@@ -48,6 +48,19 @@ async def test_a_change_is_not_made_on_top_of_one_that_its_operator_has_not_seen
     assert named(cluster, "CA") == "CA VA"
 
 
+async def test_a_waiting_change_is_not_made_after_an_operator_has_settled_the_members(
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`members --settle` says that the members are final. Its epoch has the same voters, as an automatic one has."""
+    monkeypatch.setattr(changes, "START_S", 600)
+    monkeypatch.setattr(changes, "LEASE_S", 600)
+    jobs = await waiting_for_a_learner(cluster)
+    await cluster.replicas["VA"].settle()
+    join(cluster, "OR")
+    assert "another change came first" in await failure(jobs)
+    assert named(cluster, "CA") == "CA VA IR"
+
+
 @pytest.mark.parametrize("is_cancelled", [True, False], ids=["interrupted", "silent"])
 async def test_a_change_is_not_made_after_its_command_has_ended(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
