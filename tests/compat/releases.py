@@ -8,6 +8,8 @@ import subprocess
 import sys
 import tarfile
 import tomllib
+from itertools import accumulate
+from operator import or_
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -67,11 +69,15 @@ def release(version: str) -> Release:
     return next(each for each in RELEASES if each.version == version)
 
 
-def examples() -> list[Path]:
-    """The folder of today's examples, and that of each release that had others."""
-    today = ROOT / "examples"
-    released = [HERE / "examples" / each.version for each in RELEASES]
-    return [today, *(folder for folder in released if _programs(folder) != _programs(today))]
+def examples() -> dict[str, dict[str, bytes]]:
+    """Return the example programs by file name: those of today, and those of each release that had others.
+
+    The folder of a release holds only the files that differ from those of the release before it.
+    """
+    today = _programs(ROOT / "examples")
+    released = accumulate((_programs(HERE / "examples" / each.version) for each in RELEASES), or_)
+    versions = zip(RELEASES, released, strict=True)
+    return {"today": today} | {each.version: programs for each, programs in versions if programs != today}
 
 
 def _programs(folder: Path) -> dict[str, bytes]:
