@@ -185,9 +185,11 @@ class _Recorder:
 
     # -- ballot 0
 
-    def submit(self, real: Real, coordinator: Coordinator, batch: Batch, deadline_us: int, plan: Plan) -> None:
+    def submit(
+        self, real: Real, coordinator: Coordinator, batch: Batch, deadline_us: int, plan: Plan, *, to_all: bool = False
+    ) -> None:
         at = len(self.record.events)
-        real(coordinator, batch, deadline_us, plan)
+        real(coordinator, batch, deadline_us, plan, to_all=to_all)
         state = coordinator.state
         instance = state.live[InstanceId(EPOCH, coordinator.next_slot - 1, state.me)]
         assert instance.leading is not None
