@@ -8,6 +8,10 @@ So a repair takes the usual steps of `checkpoints.py`, only sooner. It waives th
 `limits.away_bytes`, and nothing else: compaction still needs a majority of snapshots, and waits for the pins of backups
 and peers. A record that no checkpoint replaces, such as a term, stays reported until it is written again.
 
+VA is down, and IR lacks the batch whose record is damaged at CA. IR cannot reach the checkpoint, so CA's new snapshot
+never gets a majority. After `STRANDED_US`, CA announces that part of its log as deleted, and offers IR the snapshot
+which IR's own copy confirms (`Checkpoints.confirmed_with`).
+
 The shell passes in `Damaged` for whatever a scrub or any other read has met, and `Scrubbed` after each scrub.
 """
 
@@ -24,6 +28,7 @@ from epaxos.engine.epochs.record_keys import pulled_scc, split_key
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import snapshot_of
+from epaxos.engine.snapshot.transfer import SnapshotTransfer
 from epaxos.engine.submission import NO_CLIENT, Damaged, Scrubbed, Submit
 from epaxos.packing import pack_barrier
 from epaxos.protocols.interface import NEVER, Note
@@ -35,6 +40,9 @@ STEP_US: Final = 250_000
 AGAIN_US: Final = 5_000_000
 """The time after which a repair proposes its checkpoint or its Barrier again. It doubles, up to `AGAIN_US_MAX`."""
 AGAIN_US_MAX: Final = 600_000_000
+STRANDED_US: Final = 2_000_000
+"""The age of a repair from which on peers are sent to its snapshot. Small: a peer that lags a little restarts for a
+snapshot that it was about to write itself. Large: with a replica down, another waits as long to serve again."""
 KEYS_MAX: Final = 1024
 """The most damaged records that are repaired at one time. The next scrub finds those that this repair leaves."""
 
@@ -46,14 +54,13 @@ class Repair:
     """The damaged records of one replica, from their finding until neither a restart nor a peer would read them."""
 
     def __init__(
-        self, out: Output, epoch_log: EpochLog, applier: Applier, checkpoints: Checkpoints, tidy: Callable[[int], None]
+        self, out: Output, epoch_log: EpochLog, applier: Applier, checkpoints: Checkpoints, transfer: SnapshotTransfer
     ) -> None:
-        """`tidy` drops snapshots and compacts the log as far as that is safe at the given time."""
         self._out = out
         self._epoch_log = epoch_log
         self._applier = applier
         self._checkpoints = checkpoints
-        self._tidy = tidy
+        self._transfer = transfer
         self.pending: dict[bytes, int] = {}
         """The key of each damaged record that is still needed -> the SCC whose applied record stores that it is
         garbage, or NEVER before the compaction."""
@@ -64,6 +71,7 @@ class Repair:
         """The keys of repaired records. They stay on the disk until compaction has deleted them."""
         self._ask_us = 0
         self._again_us = AGAIN_US
+        self._stranded_us = NEVER
         self._scrubbed_at: int | None = None
         """The number of the last checkpoint when the last scrub ended."""
 
@@ -77,6 +85,7 @@ class Repair:
         self._out.note(Note(event="data_damaged", detail=detail, is_urgent=True))
         if not self.pending:
             self._ask_us, self._again_us = 0, AGAIN_US
+            self._stranded_us = self._out.now.mono_us + STRANDED_US
         self.pending[item.key], self.wake_us = NEVER, 0
 
     def on_scrubbed(self, _: Scrubbed) -> None:
@@ -99,7 +108,7 @@ class Repair:
         checkpoints = self._checkpoints
         covering = {key: self._first_covering(key) for key in self.pending}
         checkpoints.compact_to = max(filter(None, covering.values()), default=0)
-        self._tidy(now_us)
+        self._transfer.tidy(now_us)
         for key, scc in list(self.pending.items()):
             if scc == NEVER and self._is_garbage(key):
                 self.pending[key] = self._applier.sccs + 1
@@ -108,6 +117,7 @@ class Repair:
         self.wake_us = now_us + STEP_US if self.pending else NEVER
         if not self.pending:
             checkpoints.compact_to = 0
+        self._offer_snapshot(now_us, covering)
         if now_us < self._ask_us or not self._can_propose:
             return None
         if any(self._lacks_checkpoint(key, covering[key]) for key in self.pending):
@@ -117,6 +127,17 @@ class Repair:
             self._ask_later(now_us)
             return Submit(NO_CLIENT, 0, pack_barrier(), 1, now_us + AGAIN_US)
         return None
+
+    def _offer_snapshot(self, now_us: int, covering: dict[bytes, int | None]) -> None:
+        """Send peers to the snapshot that replaces the damaged records, if it has waited long for other holders."""
+        checkpoints, before = self._checkpoints, self._checkpoints.unserved
+        waiting = [key for key, scc in self.pending.items() if scc == NEVER and now_us >= self._stranded_us]
+        newest = 0 if checkpoints.snapshots.head is None else checkpoints.snapshots.head.number
+        checkpoints.unreadable = max((each for key in waiting if 0 < (each := covering[key] or 0) <= newest), default=0)
+        is_replaced = any((snapshot_of(key) or NEVER) < newest for key in waiting)
+        checkpoints.is_stranded = is_replaced or checkpoints.unreadable > 0
+        if checkpoints.unserved != before:
+            self._transfer.send_announcement(now_us)
 
     def _ask_later(self, now_us: int) -> None:
         self._ask_us, self._again_us = now_us + self._again_us, min(2 * self._again_us, AGAIN_US_MAX)

@@ -21,6 +21,7 @@ from epaxos.protocols.leader.member import Role
 from epaxos.protocols.paxos.messages import Preempted, Prepare, Promise
 from epaxos.protocols.paxos.state import State
 from epaxos.protocols.paxos.synod import Decree, may_join
+from epaxos.storage.damage import SpoiledRecord
 
 
 @dataclass(slots=True)
@@ -180,7 +181,10 @@ class Elect(BallotElection):
         elif self._leader_is_alive() and not (ballot > state.term and (message.transfer or peer == state.leader)):
             return
         elif not self._lags(message):
-            self._promise(peer, message)
+            try:
+                self._promise(peer, message)
+            except SpoiledRecord:  # the report stays incomplete, and this replica needs no vote that it has executed
+                self.campaign(is_invited=False)
         elif ballot > state.term:
             self.campaign(is_invited=False)
 

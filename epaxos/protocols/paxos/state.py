@@ -20,6 +20,7 @@ from epaxos.protocols.leader.ballots import BallotMember
 from epaxos.protocols.leader.entries import Base, Entries, Entry, entry_key
 from epaxos.protocols.paxos.synod import Decree
 from epaxos.quorums import flexible
+from epaxos.storage.damage import scan_garbage
 
 
 class Slots(Entries):
@@ -68,7 +69,7 @@ class Slots(Entries):
 
     def votes(self, first: int) -> Iterator[tuple[int, Entry]]:
         """Yield (slot, vote) from `first` on, in order. A gap costs nothing, however long it is."""
-        stored = (int.from_bytes(key[1:], "big") for key, _ in self._view.scan(entry_key(first), b"m"))
+        stored = (int.from_bytes(key[1:], "big") for key, _ in scan_garbage(self._view, entry_key(first), b"m"))
         for slot, _ in groupby(heapq.merge(stored, sorted(slot for slot in self._entries if slot >= first))):
             yield slot, self.entry(slot)
 

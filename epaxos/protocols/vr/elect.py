@@ -10,6 +10,8 @@ after all replicas restart at once.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from epaxos.ids import ReplicaId, ballot_owner, next_ballot
 from epaxos.protocols.interface import NOTHING
 from epaxos.protocols.leader.ballots import BallotElection
@@ -18,6 +20,7 @@ from epaxos.protocols.leader.flow import page
 from epaxos.protocols.leader.member import Role
 from epaxos.protocols.vr.messages import DoViewChange, GetLog, NewLog, Recovery, RecoveryResponse, StartViewChange
 from epaxos.protocols.vr.state import State
+from epaxos.storage.damage import SpoiledRecord
 
 
 class Elect(BallotElection):
@@ -163,12 +166,13 @@ class Elect(BallotElection):
             self._winning_seq = state.write_seq
 
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
-        """Send a page of the log. A primary that lacks compacted operations gets none, and its view times out."""
+        """Send a page of the log. The view of a primary that lacks a compacted or damaged operation times out."""
         state, log = self.state, self.state.log
         if message.view == state.term and message.op >= log.base:
             entries = ((op, log.entry(op)) for op in range(message.op + 1, log.last + 1))
-            for op, (op_view, payload), pauses in page(entries, state.limits.page_bytes):
-                state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
+            with suppress(SpoiledRecord):
+                for op, (op_view, payload), pauses in page(entries, state.limits.page_bytes):
+                    state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
 
     def on_new_log(self, peer: ReplicaId, message: NewLog) -> None:
         """Store the next operation of the best log. Committed ones execute at once, and so leave the memory."""

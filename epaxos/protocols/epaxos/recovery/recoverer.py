@@ -17,7 +17,9 @@ what it has proposed there (S18).
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from functools import wraps
+from typing import Concatenate, Final, ParamSpec
 
 from epaxos.command import NOP, Payload
 from epaxos.ids import EPOCH, Ballot, InstanceId, ReplicaId, Vector, next_ballot
@@ -41,6 +43,7 @@ from epaxos.protocols.epaxos.recovery.validate import DECISIVE, validate
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import SetTimer
 from epaxos.protocols.save_times import SAVE_MAX_US
+from epaxos.storage.damage import SpoiledRecord
 
 BACK_OFF_MAX: Final = 10
 """The most doublings of the time between two attempts."""
@@ -52,6 +55,23 @@ CONGESTED_US: Final = 10_000_000
 """For how long the links count as congested after a quorum was late, unless another one is punctual before."""
 QUEUED_WAIT_US: Final = 1_000_000
 """The longest wait for echoes while no quorum is late. The queue may be on a link that the recovery does not need."""
+
+_Rest = ParamSpec("_Rest")
+
+
+def _or_abstain(
+    step: Callable[Concatenate[Recoverer, Instance, _Rest], None],
+) -> Callable[Concatenate[Recoverer, Instance, _Rest], None]:
+    """Wrap a step that reads competitors from the disk. If one is damaged, the recovery is left to other replicas."""
+
+    @wraps(step)
+    def guarded(self: Recoverer, instance: Instance, /, *args: _Rest.args, **kwargs: _Rest.kwargs) -> None:
+        try:
+            step(self, instance, *args, **kwargs)
+        except SpoiledRecord as error:
+            self.state.abstain(instance, error)
+
+    return guarded
 
 
 class Recoverer:
@@ -140,7 +160,8 @@ class Recoverer:
         """
         if not instances:
             return
-        state, instances = self.state, self._admitted(instances, early)
+        state = self.state
+        instances = self._admitted([each for each in instances if not state.abstains(each.id)], early)
         for instance in instances:
             self.started += 1
             self._postponed.pop(instance.id, None)
@@ -160,6 +181,7 @@ class Recoverer:
             if early and may_validate_early(instance):
                 self._validate_early(instance)
 
+    @_or_abstain
     def _validate_early(self, instance: Instance) -> None:
         """Send Validate right behind Recover.
 
@@ -199,6 +221,7 @@ class Recoverer:
                 self.state.know(instance, message.payload)
             self._reply(instance, peer, message)
 
+    @_or_abstain
     def _reply(self, instance: Instance, peer: ReplicaId, message: RecoverOK) -> None:
         recovery = instance.recovery
         assert recovery is not None
@@ -249,6 +272,7 @@ class Recoverer:
             if instance.recovery.stage is Stage.EVIDENCE:
                 self._read_evidence(instance)
 
+    @_or_abstain
     def _test_candidate(self, instance: Instance) -> None:
         """Ask all of Q to validate the candidate (R4), or propose a NOP if there is none (R3).
 
@@ -315,6 +339,7 @@ class Recoverer:
             instance.recovery.validated[peer] = message
             self._weigh(instance)
 
+    @_or_abstain
     def _weigh(self, instance: Instance) -> None:
         """Once all of Q has validated durably, collect the competitors. Then propose, or wait for them.
 
@@ -399,6 +424,7 @@ class Recoverer:
             if other in state.decided:
                 self._waiters.pop(other, None)
 
+    @_or_abstain
     def _on_competitor(self, instance: Instance, other: InstanceId) -> None:
         """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out."""
         recovery = instance.recovery
