@@ -44,6 +44,7 @@ from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.invariants.probes import WatchedExecutor
 from epaxos.testing.sim.forks import Forks
+from epaxos.testing.spoiling import SpoiledLog
 
 SECRET: Final = bytes(range(16))
 """The secret of every simulated cluster."""
@@ -192,6 +193,8 @@ class ByHand:
         """Whether each site starts with `ignore_snapshot`."""
         self.sources: dict[ReplicaId, ReplicaId] = {}
         """The only source of some learners, from their next start on."""
+        self.spoiled: list[set[bytes]] = [set() for _ in range(n)]
+        """For each site, the keys whose records fail their checksums until they are written again."""
         founders = range(self.founding.n)
         self.sites = [self._site(i, MemoryDisk(), int(i in founders)) for i in range(n)]
         for i in founders:
@@ -217,7 +220,7 @@ class ByHand:
             incarnation=incarnation,
             build=watched,
             machine=self.lend_machine(i, incarnation, machine),
-            log=disk,
+            log=SpoiledLog(disk, self.spoiled[i]),
             limits=self.limits,
             secret=SECRET,
             ignore_snapshot=self.ignores_snapshot[i],
@@ -294,6 +297,7 @@ class ByHand:
             self.flights += [InFlightMessage(i, peer, message, out.epoch) for peer in peers]
         if out.write is not None:
             site.disk.write(out.write)
+            self.spoiled[i].difference_update(key for key, _ in out.write.puts)
             if out.ends:
                 self.renew(i)
                 return out

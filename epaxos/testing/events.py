@@ -92,6 +92,27 @@ class DiskSpace(NamedTuple):
         return FreeSpace(self.megabytes * 10**6, 1 << 36, 1 << 36)
 
 
+class Spoil(NamedTuple):
+    """The record of `key` at `site` fails its checksum from now on, or no longer."""
+
+    site: ReplicaId
+    key: bytes
+    is_undone: bool = False
+
+
+class Find(NamedTuple):
+    """`site` learns that the record of `key` is damaged."""
+
+    site: ReplicaId
+    key: bytes
+
+
+class EndScrub(NamedTuple):
+    """A scrub at `site` has read all records."""
+
+    site: ReplicaId
+
+
 class Crash(NamedTuple):
     """`site` loses power. The first `keep` of the waiting writes are on its disk."""
 
@@ -189,6 +210,9 @@ Event = (
     | Sync
     | DiskBehind
     | DiskSpace
+    | Spoil
+    | Find
+    | EndScrub
     | Crash
     | Restart
     | LinkUp

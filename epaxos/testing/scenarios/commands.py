@@ -480,6 +480,18 @@ VERBS: Final[dict[str, Verb]] = {
     "damage": Verb(
         Usage("damage SITE COMMAND", "the state of SITE alone changes, as by that command"), snapshots.damage
     ),
+    "spoil": Verb(
+        Usage(
+            "spoil SITE [ID] [snapshot=N] [key=HEX] [undo]",
+            "the records of that id, snapshot or key fail their checksums, or no longer",
+            ("snapshot", "key"),
+        ),
+        snapshots.spoil,
+    ),
+    "find": Verb(
+        Usage("find SITE [key=HEX]", "SITE learns of its damaged records, or of that one", ("key",)), snapshots.find
+    ),
+    "end-scrub": Verb(Usage("end-scrub SITE", "a scrub at SITE has read all records"), snapshots.end_scrub),
     "garble": Verb(
         Usage("garble FROM->TO Part [WORD]...", "a bit flips in these parts of a snapshot"), snapshots.garble
     ),

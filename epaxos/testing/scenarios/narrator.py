@@ -21,6 +21,7 @@ from epaxos.protocols.view import Row, View
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Site, Waiter
 from epaxos.testing.scenarios.names import Namer, packed_text
+from epaxos.testing.spoiling import unspoiled
 
 NOTHING: Final = "nothing"
 DONE: Final = "done"
@@ -181,7 +182,9 @@ class Narrator:
             site = self.cluster.sites[each.site]
             if each.bound or not site.up or site.incarnation != each.incarnation or not self._founds(site):
                 continue
-            for id_, batch in self.view.carried(site.protocol):
+            with unspoiled(self.cluster.spoiled[each.site]):
+                carried = list(self.view.carried(site.protocol))
+            for id_, batch in carried:
                 mine = (batch.name.origin, batch.name.incarnation) == (each.site, each.incarnation)
                 if mine and batch.packed == each.packed and id_ not in self.words.names.values():
                     self.words.give(each.name, id_)
@@ -267,7 +270,8 @@ class Narrator:
         epoch = site.engine.epoch_log.current
         if not site.up:
             return self.stored(i)
-        return self._view_of(epoch.number).rows(site.protocol, self.words_of(epoch.number)) if epoch.votes else []
+        with unspoiled(self.cluster.spoiled[i]):
+            return self._view_of(epoch.number).rows(site.protocol, self.words_of(epoch.number)) if epoch.votes else []
 
     def stored(self, i: ReplicaId) -> list[Row]:
         """Return what a power cut would leave of site `i`."""

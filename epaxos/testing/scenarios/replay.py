@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from epaxos.engine.submission import Backlog
+from epaxos.engine.submission import Backlog, Damaged, Scrubbed
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor
@@ -102,7 +102,13 @@ class _Client:
                 self._rehearsal.rejected(call, error.reason)
 
 
-def _input(event: events.LinkUp | events.LinkDown | events.Measure | events.Hear | events.DiskBehind) -> Input:
+_Told = (
+    events.LinkUp | events.LinkDown | events.Measure | events.Hear | events.DiskBehind | events.Find | events.EndScrub
+)
+"""The events that are one input of an engine, and nothing else."""
+
+
+def _input(event: _Told) -> Input:
     """Return what the engine takes when this happens."""
     match event:
         case events.LinkUp(_, peer):
@@ -115,6 +121,10 @@ def _input(event: events.LinkUp | events.LinkDown | events.Measure | events.Hear
             return Heard(peer=peer, is_sending=is_sending)
         case events.DiskBehind(_, percent):
             return Backlog(percent)
+        case events.Find(_, key):
+            return Damaged(key)
+        case events.EndScrub():
+            return Scrubbed()
 
 
 Happening = tuple[Event, Callable[[], object]]
@@ -159,8 +169,7 @@ class Rehearsal:
         cluster = self._cluster
         if isinstance(event, events.Deliver):
             return self._arrival(event)
-        if isinstance(event, events.Drop | events.Wake | events.Act | events.Line):
-            raise ValueError(f"{event}: no tape has such an event")
+        assert not isinstance(event, events.Drop | events.Wake | events.Act | events.Line), f"no tape has {event}"
         site = cluster.sites[event.site]
         match event:
             case events.HoldDisk(me) | events.HoldTurns(me):
@@ -168,6 +177,8 @@ class Rehearsal:
                 return event, partial(held.add, me)
             case events.SetWall(me, wall_us):
                 return event, partial(cluster.set_wall, me, wall_us)
+            case events.Spoil(me, key, is_undone):
+                return event, partial(cluster.spoiled[me].discard if is_undone else cluster.spoiled[me].add, key)
             case events.Restart(me, alone) if not site.up:
                 return event, partial(cluster.restart, me, alone=alone)
             case _ if not site.up:
@@ -184,7 +195,7 @@ class Rehearsal:
             case events.Crash(me, keep):
                 keep = min(keep, len(site.disk.unsynced))
                 return events.Crash(me, keep), partial(cluster.crash, me, keep)
-            case events.LinkUp() | events.LinkDown() | events.Measure() | events.Hear() | events.DiskBehind():
+            case _ if isinstance(event, _Told):
                 return event, partial(cluster.turn, event.site, _input(event))
             case events.DiskSpace():
                 return event, partial(self._measure, event)

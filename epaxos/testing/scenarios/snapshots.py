@@ -1,21 +1,67 @@
-"""The commands of scenario files that damage, discard and show snapshots. `commands.py` lists them."""
+"""The commands of scenario files that damage records, and discard and show snapshots. `commands.py` lists them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
 
+from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.errors import ConfigError
+from epaxos.ids import ReplicaId
 from epaxos.messages import Part
+from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.byhand import LETTERS
-from epaxos.testing.scenarios.arguments import ScenarioError, Words, under_way
+from epaxos.testing.scenarios.arguments import ScenarioError, Words, number, under_way
 from epaxos.testing.scenarios.narrator import Narrator
+from epaxos.testing.spoiling import id_of
 
 
 def damage(narrator: Narrator, words: Words) -> Iterator[str]:
     """Change the state of one replica."""
     narrator.cluster.damage(words.up(), words.command())
     return iter(())
+
+
+def spoil(narrator: Narrator, words: Words) -> Iterator[str]:
+    """Damage stored records of one replica, or mend them."""
+    i, is_undone = words.replica(), words.flag("undo")
+    spoiled, keys = narrator.cluster.spoiled[i], _records(narrator, words, i)
+    (spoiled.difference_update if is_undone else spoiled.update)(keys)
+    return iter(())
+
+
+def _records(narrator: Narrator, words: Words, i: ReplicaId) -> list[bytes]:
+    """Return the keys that `key=` names, the first part of the snapshot that `snapshot=` names, or those of an id."""
+    if "key" in words.options:
+        try:
+            return [bytes.fromhex(words.options["key"])]
+        except ValueError:
+            raise ScenarioError("key= takes the key of a record in hexadecimal digits") from None
+    cluster = narrator.cluster
+    stored = [key for key, _ in cluster.sites[i].disk.scan(b"", END_OF_KEYS)]
+    if "snapshot" in words.options:
+        first = part_key(number("snapshot", words.options["snapshot"], 1, 1 << 30), 0)
+        keys = [key for key in stored if key == first]
+    else:
+        id_ = words.id()
+        keys = [key for key in stored if id_of(key, lambda epoch: cluster.configurations[epoch].protocol) == id_]
+    if not keys:
+        raise ScenarioError(f"{LETTERS[i]} stores no such record")
+    return keys
+
+
+def find(narrator: Narrator, words: Words) -> Iterator[str]:
+    """Tell a replica of one damaged record, or of all."""
+    i = words.up()
+    keys = _records(narrator, words, i) if words.options else sorted(narrator.cluster.spoiled[i])
+    yield from narrator.event(lambda: narrator.cluster.turn(i, *map(Damaged, keys)))
+
+
+def end_scrub(narrator: Narrator, words: Words) -> Iterator[str]:
+    """Tell a replica that a scrub has ended."""
+    i = words.up()
+    yield from narrator.event(lambda: narrator.cluster.turn(i, Scrubbed()))
 
 
 def garble(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -48,4 +94,5 @@ def show(narrator: Narrator, words: Words) -> Iterator[str]:
             yield (
                 f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}} compacted={checkpoints.compacted}"
                 f" incarnation={site.incarnation}{' fetching' * checkpoints.needs_snapshot}"
+                f"{' damaged' * bool(site.engine.repair.pending)}"
             )

@@ -24,7 +24,9 @@ from epaxos.testing.events import (
     DiskBehind,
     DiskSpace,
     Drop,
+    EndScrub,
     Event,
+    Find,
     Hear,
     HoldDisk,
     HoldTurns,
@@ -34,6 +36,7 @@ from epaxos.testing.events import (
     Measure,
     Restart,
     SetWall,
+    Spoil,
     StaleRead,
     Submit,
     Sync,
@@ -151,6 +154,8 @@ class _Writer:
                 yield f"{verb} {LETTERS[site]} {self._narrator.words.id(id_)}"
             case SetWall(site, wall_us):
                 yield f"wall {LETTERS[site]} {wall_us}"
+            case Spoil() | Find() | EndScrub():
+                yield _of_damage(event)
             case Line(text):
                 yield text
             case _:
@@ -217,6 +222,17 @@ def _of_a_site(
             return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}"
         case Hear(_, peer, is_sending):
             return f"hear {site}->{LETTERS[peer]}{' sending' * is_sending}"
+
+
+def _of_damage(event: Spoil | Find | EndScrub) -> str:
+    site = LETTERS[event.site]
+    match event:
+        case Spoil(_, key, is_undone):
+            return f"spoil {site} key={key.hex()}{' undo' * is_undone}"
+        case Find(_, key):
+            return f"find {site} key={key.hex()}"
+        case EndScrub():
+            return f"end-scrub {site}"
 
 
 def _command(packed: bytes) -> str:
