@@ -78,7 +78,11 @@ class FitnessMeter:
             self._unsynced = self._out.gate.oldest_unsynced, now_us
 
     def most_executed(self) -> int:
-        """Return the highest count of a linked voter. The last commands of a dead one may await their recovery."""
+        """Return the most commands that a linked voter has executed.
+
+        Say that A executed 100 commands and died before it told B and C of the last. They stay at 99 until they have
+        recovered it. If A's report counted, both would seem to lag, and the change that replaces A would be refused.
+        """
         linked = self._peers.linked.intersection(self._peers.lanes)
         return max([self._applier.commands, *(self.report(peer).executed or 0 for peer in linked)])
 
@@ -157,7 +161,8 @@ class WriteTimes:
     def lag_us(self, peers_us: Iterable[int], needed: int, now_us: int) -> int:
         """Return the time of a write if this disk is slow and `needed` of the peers' are faster. Otherwise return 0.
 
-        Where too few are faster, no replica lags: its clients would gain nothing elsewhere.
+        Say that the disks of all three replicas take a second. If each called itself unready, a load balancer would
+        have no replica left, and clients would gain nothing elsewhere. So a disk lags only beside enough faster ones.
         """
         took_us = min(self._took_us) if len(self._took_us) == SAMPLES else 0
         if took_us <= SLOW_US or now_us - self._measured_us > STALE_US:

@@ -27,7 +27,8 @@ from epaxos.sessions.stamps import SessionId
 from epaxos.storage.interface import FreeSpace
 
 PEERS_WAIT_PERCENT: Final = 25
-"""From this backlog of the disk on, no messages of peers are read until the disk has caught up."""
+"""From this backlog of the disk on, no messages of peers are read until the disk has caught up. That slows the peers,
+before clients are refused."""
 CLIENTS_WAIT_PERCENT: Final = 50
 """From this backlog of the disk on, commands of clients are rejected as busy."""
 
@@ -83,8 +84,9 @@ class Intake:
     def _submit(self, submit: Submit) -> None:
         """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
 
-        While the disk is full, only reads, barriers and submissions without a client are queued. The last kind cleans
-        up what a client has left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
+        While the disk is full, only reads, barriers and submissions without a client are queued. A barrier may be the
+        checkpoint or the change of members that frees space. A submission without a client cleans up what a client has
+        left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
         """
         if self.backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self.backlog_percent} % of the backlog that it can take"
@@ -98,7 +100,12 @@ class Intake:
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
     def _refuse_session(self, packed: bytes) -> Rejected | None:
-        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds."""
+        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds.
+
+        A session's name has the id of the member that gave it, and a learner has none yet. Say that two learners give
+        the same name, and both are promoted. Command 1 of one client would pass for a retry of the other's, and get its
+        result.
+        """
         if (
             SessionId.of_key(unpack_commands(packed)[0][0].key).origin == NO_MEMBER
         ):  # any learner may have given that name

@@ -39,7 +39,9 @@ class SaveTimes:
     def peer_us(self, now_us: int) -> int:
         """Return how long a save may take at a peer with such a disk, where it may wait behind another.
 
-        The newest measurement counts, and so does the running one: all disks may just have turned slow.
+        Say that all disks of a cluster slow down at once, from 1 ms to a second. By the usual time alone, each replica
+        would take its peers for dead, and begin elections or recoveries that need further syncs. So the newest
+        measurement counts, and so does the running one. It is doubled, since a save may wait for the one before it.
         """
         newest_us = max(self._last_us, now_us - self._began_us if self.timed else 0)
         return max(self.usual_us, 2 * min(newest_us, SAVE_MAX_US))

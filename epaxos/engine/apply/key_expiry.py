@@ -1,7 +1,8 @@
 """Active expiry: proposes the removal of expired keys that no command has touched since they expired.
 
 Expired keys are invisible already, so this only frees memory. `Engine._submit_own` queues each removal as a logged
-command, so all replicas remove the same keys at the same point of the order.
+command, so all replicas remove the same keys at the same point of the order. Say that B removed k by its own clock
+instead, just before a `PERSIST k` from a moment earlier executes. A would keep k for ever, and B would not.
 """
 
 from __future__ import annotations

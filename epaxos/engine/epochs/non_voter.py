@@ -1,5 +1,8 @@
 """The protocol and the executor of a replica that does not vote. Its SCCs arrive in order, so both are idle.
 
+Such a replica *pulls* commands from a peer that has executed them, in groups that execute together (SCCs). It only has
+to remember their ids, so that it applies none twice if it changes to a peer with another order.
+
 `EpochLog.enter` installs them for a learner and for a retired voter, so that `ProtocolRunner` works the same for both.
 """
 

@@ -1,5 +1,9 @@
 """Deletes pulled batches and closed epochs once compaction has passed them, a few records at a time.
 
+An *epoch* is a period with one protocol and one set of voters, and a *Stop* is the command that ends it. *Pulled*
+batches are those that a learner has copied from a peer. An *SCC* is a group of commands that execute together, and SCCs
+are numbered in the order of their execution.
+
 `Engine._write` calls it in turns that execute commands, and writes the deletions with the applied record. An epoch's
 own record is deleted last, so that a restart still finds the epoch whose other records remain.
 """
@@ -38,6 +42,7 @@ class Cleaner:
         """Return the next deletions, now that `executed` more ids have run.
 
         SCCs up to number `gone` are compacted. The record that says so must be in the same write, or an earlier one.
+        Otherwise a power cut could leave a replica that offers its peers batches which it has deleted.
         """
         records: Records = {}
         ranges = self._ranges

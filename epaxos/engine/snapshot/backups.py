@@ -1,7 +1,9 @@
 """The engine's side of a backup: it chooses a snapshot and a range of the log, and pins both while they are read.
 
-`backup/export.py` sends the inputs of this module, and reads the records through `engine/views.py`. The choice and the
-pin happen in the step in which the backup's Barrier executes, so no compaction can come between them.
+`backup/export.py` sends the inputs of this module, and reads the records through `engine/views.py`. A *Barrier* is a
+command that conflicts with every other, so all writes that were acknowledged before it was submitted execute before it.
+A *pin* keeps a snapshot and the log after it from being deleted. The choice and the pin happen in the step in which the
+Barrier executes. If a compaction came between them, the backup would name records that are gone.
 """
 
 from __future__ import annotations
@@ -135,7 +137,12 @@ class Backups:
         )
 
     def _snapshot(self) -> tuple[Head | None, bool]:
-        """Return the snapshot to begin with, and whether it is disputed. The whole log is better than such a one."""
+        """Return the snapshot to begin with, and whether it is disputed.
+
+        Say that A and B report different hashes for it, and C is down. This replica's copy may be the damaged one, and
+        a restore would give the damage to every replica. So the backup takes the whole log instead, unless that is
+        compacted.
+        """
         checkpoints = self._checkpoints
         head = checkpoints.confirmed()
         if head is None or head.number < checkpoints.compacted:

@@ -2,7 +2,10 @@
 
 The replica asks its peers in turn for an *offer*: the head of a snapshot. It requests the parts from the first that
 answers, and writes them to its disk. Equal states may have different bytes, so all parts come from that one source.
-After a stall the transfer resumes. Another offer replaces it only if peers answer while the source stays silent.
+
+Say that C has 900 MB of A's snapshot when its own network fails for a minute. Starting over with B would waste them,
+and on a link that fails every few minutes no transfer would ever end. So the transfer resumes. Another offer replaces
+it only if other peers reply while the source stays silent.
 
 This module only decides which requests to send, and when. `SnapshotTransfer` sends them and stores the parts.
 """
@@ -108,7 +111,11 @@ class Transfer:
         return found
 
     def probe(self, now_us: int) -> Fetch:
-        """Repeat the latest request. Links keep order, so its answer shows which earlier parts are lost."""
+        """Repeat the latest request.
+
+        Say that parts 5 to 9 are overdue. They may only be queued on a slow link, and five copies would make that
+        worse. Links keep order, so once the repeated part 9 arrives, those of 5 to 8 that are still missing are lost.
+        """
         part = next(reversed(self._in_flight))
         self._in_flight[part] = now_us
         self._repeated.add(part)

@@ -1,5 +1,8 @@
 """The records with which a replica continues from a snapshot that it did not write, in that snapshot's epoch.
 
+Each replica numbers the groups of commands that it executes (SCCs) in its own order, so the sender's numbers mean
+nothing here. The snapshot takes the next number of this replica, as if it were one large group.
+
 `Checkpoints.install` uses them after a fetch, and `backup/restore.py` for a restored directory. The functions only
 return records: the replica takes up the new state when it next starts from the disk.
 """
@@ -34,7 +37,12 @@ def seed_records(configuration: Configuration, head: Head | None = None, base: B
 
 
 def voter_records(epoch_log: EpochLog, epoch: Epoch, install: Install) -> Records:
-    """Return the protocol's first records in an epoch that a voter enters through a snapshot."""
+    """Return the protocol's first records in an epoch that a voter enters through a snapshot.
+
+    Say that C was down while the voters entered a new epoch and compacted its first instances. C has no protocol of
+    that epoch to save the sender's `Install.memory`, without which its votes would omit conflicts with all that the
+    snapshot replaces. So a protocol is built only to collect those saves, and its messages are dropped.
+    """
     protocol, executor = epoch_log.build(epoch)
     gate = Gate(lazy_us=0)
     gate.enter(protocol_prefix(epoch.number))

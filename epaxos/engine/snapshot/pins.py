@@ -1,7 +1,10 @@
 """Pins, by which a replica retains data for backups and for peers that catch up: a snapshot, and the log after it.
 
-`Checkpoints` has one `Pins` for each of the two. A pin is held in memory only, and expires unless it is renewed, so
-a dead peer cannot hold back compaction.
+Say that C needs ten minutes to fetch the snapshot of checkpoint 7 from A, while A takes a checkpoint every minute.
+Without pins, A would delete that snapshot and the log after it, and C would start over for ever.
+
+`Checkpoints` has one `Pins` for each of the two. A pin is held in memory only, and expires unless it is renewed, so a
+dead peer cannot hold back compaction.
 """
 
 from __future__ import annotations

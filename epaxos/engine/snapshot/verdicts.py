@@ -1,7 +1,10 @@
 """The stored verdicts of a replica's peers on its snapshots: whether enough voters hold one, and with the same state.
 
-The peers that gave a verdict may be dead when it is needed: after a restart, or in a recovery. Earlier releases ignore
-the record, and may replace the snapshots meanwhile. So each row names its snapshot by checkpoint and hash.
+Say that A has heard B's announcement of the same snapshot, and then B dies and A restarts. Without a record, A could
+not know that a majority had that state, and would offer it to no new replica, not even to the one that is to replace B.
+
+Earlier releases ignore the record, and may replace the snapshots meanwhile. So each row names its snapshot by
+checkpoint and hash.
 
 `Checkpoints` reaches the verdicts, and `Snapshots` stores them.
 """

@@ -67,7 +67,8 @@ class Peers:
     def on_contact(self, peer: ReplicaId, now_us: int) -> None:
         """Stop taking `peer` for dead after a message from it, unless that may have left before the link broke.
 
-        A link may be down in one direction only. A coordinator that is alive finishes its own instances.
+        Say that B cannot send to A, but A's messages still reach B. If B went on taking A for dead, it would recover
+        A's instances, and disturb a coordinator that finishes them itself.
         """
         since_us = self.gone.get(peer)
         if since_us is not None and now_us - since_us > max(self._retry_us, self.rtt_us[peer]):
@@ -76,7 +77,9 @@ class Peers:
     def measured(self, peer: ReplicaId, rtt_us: int, now_us: int) -> None:
         """Record that a ping to `peer` was answered after `rtt_us`.
 
-        Jitter spreads even the fastest quarter of the pings. Queues do not, as long as they are empty that often.
+        A ping has *met a queue* if it took clearly longer than the link's round trip and its jitter. Jitter is
+        estimated from the spread of the fastest quarter of the pings: on a noisy link even those differ, while a queue
+        that is empty now and then leaves them equal.
         """
         samples_us = self._rtts_us[peer]
         samples_us.append(rtt_us)
@@ -93,12 +96,17 @@ class Peers:
     def is_clear(self, peer: ReplicaId, now_us: int) -> bool:
         """True if no recent ping to `peer` has met a queue, and none is overdue.
 
-        Late answers then wait for a disk, which pings do not pass.
+        A ping passes the link, but not the peer's disk. So if the peer's acknowledgements are late while its link is
+        clear, they wait for its disk.
         """
         return peer not in self.queued and now_us < self._pong_us[peer]
 
     def avoid(self, peer: ReplicaId, now_us: int, least_us: int) -> None:
-        """Avoid a peer that has not answered in time: for `least_us`, or twice as long as lately."""
+        """Avoid a peer that has not acknowledged in time: for `least_us`, or twice as long as lately.
+
+        An *avoided* peer is left out where this replica can choose whom to wait for. The time doubles if the peer fails
+        again soon after its return, so a peer that stays slow delays ever fewer commands.
+        """
         until_us, for_us = self._avoided.get(peer, (0, 0))
         if now_us >= until_us:
             for_us = min(2 * for_us, AVOID_MAX_US) if now_us < until_us + for_us else least_us
@@ -119,7 +127,8 @@ class Peers:
     def supplier(self, lane: ReplicaId, now_us: int) -> ReplicaId | None:
         """Return the peer from which requested decisions of `lane` are arriving, or None.
 
-        Meanwhile only catch-up asks about that lane, and it asks that peer. Any other request would queue copies (R7).
+        Meanwhile only catch-up asks about that lane, and it asks that peer. Say that B is sending slots 100 to 164 over
+        a slow link. If execution now asked C for slot 150, a second copy would compete for the same bandwidth (R7).
         """
         peer, until_us = self._suppliers.get(lane, (None, 0))
         return peer if now_us < until_us and peer not in self.suspected else None

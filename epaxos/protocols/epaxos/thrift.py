@@ -1,7 +1,8 @@
 """Thrifty requests: a lone request among near peers goes only to as many as it needs. The others save a wake-up.
 
-Safety does not depend on it, since any message may be lost. When a timer fires, the caller (`coordinator` or `reads`)
-asks the rest too.
+Say that A needs one acknowledgement, and B and C are in the same room. A asks B alone, and C goes on sleeping. If B has
+not replied after `THRIFT_US`, the caller (`coordinator` or `reads`) asks C too. Safety does not depend on it, since any
+message may be lost.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ class Thrift:
     def skipped(self, needed: int, preferred: tuple[ReplicaId, ...] = ()) -> tuple[ReplicaId, ...]:
         """Return the peers that a request for `needed` answers skips. If there are any, the timer is set.
 
-        A preferred laggard is asked in addition, until it is punctual. Otherwise one stall would exclude it for good.
+        A *preferred* peer is one whose agreement spares the caller a sync, and a *laggard* one that was late the last
+        time. A peer that is both is asked in addition. Say that B stalled once. If it were never asked again, it could
+        not show that it has recovered, and every later write would pay for the sync.
         """
         state, peers = self._state, self._state.peers
         if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:

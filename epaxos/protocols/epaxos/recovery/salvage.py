@@ -19,7 +19,9 @@ from epaxos.protocols.interface import Evidence, Salvaged
 def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
     """Yield a decision for every unexecuted id that a record names or depends on. An unknown id becomes a NOP.
 
-    A slot that a survivor has only reserved (E2) does not count as missing.
+    A coordinator reserves slots ahead of their use (E2). Say that A has reserved up to 64, has used 10, and restarts.
+    Other instances may then depend on all 64. The unused ones are certainly empty, so they are not reported as missing,
+    which would tell the operator that writes may be lost.
     """
     owners = {state.me: state for state in states}
     for guess in _guesses(states, executed):
@@ -29,7 +31,7 @@ def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
 
 
 def _is_reserved(owner: State, id_: InstanceId) -> bool:
-    """True if the slot is within its owner's limit, and a start of the owner has begun to recover it.
+    """True if the slot is within its owner's reservation, and a start of the owner has begun to recover it.
 
     An old copy of a disk is not started, so it has no such record. Its replica may have used the slot later.
     """
@@ -63,9 +65,10 @@ def _unexecuted(state: State, executed: Frontier) -> Iterator[Instance]:
 
 
 def _guess(copies: Sequence[Instance], zero: Vector) -> Salvaged:
-    """Take a decision as it is. Otherwise keep the batch: a vote for NOP may have lost against it.
+    """Return the guess for one instance from its copies: a decision as it is, and otherwise the batch if any has it.
 
-    The client of that batch may have been answered.
+    Say that the only survivor C has the batch, and has voted for a NOP in a recovery that never ended. The lost
+    replicas A and B may have decided the batch, and replied to its client. So the batch is kept.
     """
     for each in copies:
         if each.phase is Phase.COM and each.payload is not None:
@@ -75,6 +78,7 @@ def _guess(copies: Sequence[Instance], zero: Vector) -> Salvaged:
         return Salvaged(best.id, NOP, zero, Evidence.MISSING)
     if best.phase is Phase.ACC and not best.nop:
         return Salvaged(best.id, best.batch, best.dep, Evidence.ACCEPTED)
-    # A fast decision has exactly `initDep`, and a slow one at least that. A scheduled one has every answer.
+    # A fast decision has exactly the dependencies that the coordinator proposed (`init_dep`), and a slow one at least
+    # those. A scheduled one has those of every acknowledgement.
     answers = (each.ack_dep for each in copies if each.kind and each.ack_dep)
     return Salvaged(best.id, best.batch, reduce(join, answers, best.init_dep or zero), Evidence.PREACCEPTED)
