@@ -1,8 +1,12 @@
 """Phase 1 of Multi-Paxos, once for the whole log: a proposer collects promises and votes, and fills gaps with NOPs.
 
+An acceptor *promises* to vote in no lower ballot, and *reports* its last vote in each open slot. A value is *chosen*
+once a commit quorum has voted for it in one ballot. Every election quorum includes one of those voters.
+
 The proposer's own acceptor promises last. So a replica that is cut off raises no promise, and does not preempt the
-leader when it returns. A ballot reaches phase 2 only after that promise is durable, hence in one incarnation only. A
-second one could propose another batch for a slot in the same ballot, and votes for the two would count as one.
+leader when it returns. A ballot reaches phase 2 only after that promise is durable, hence in one incarnation only. Say
+that A proposes x for slot 9, forgets its ballot in a crash, and proposes y there in the same ballot. The next proposer
+would find two values under one ballot, and could not tell which one may be chosen.
 """
 
 from __future__ import annotations
@@ -93,8 +97,9 @@ class Elect(BallotElection):
     def on_promise(self, peer: ReplicaId, message: Promise) -> None:
         """Record one part of an acceptor's report. Votes of acceptors outside the quorum do no harm.
 
-        A report counts only once all its parts are here. The vote in a missing part may be the only trace of a chosen
-        value.
+        A report counts only once all its parts are here. Say that B alone in this quorum has voted for the chosen value
+        of slot 9, and that part is lost while the part for slot 10 arrives. Slot 9 would look empty, and get a NOP in
+        place of an acknowledged write.
         """
         if message.ballot != self._ballot or self._winning_seq:
             return
@@ -123,8 +128,9 @@ class Elect(BallotElection):
     def _count(self) -> None:
         """Once an election quorum has reported, save the own promise. The campaign is won when that is durable.
 
-        Only an election quorum is sure to include a voter of every chosen value. With flexible quorums it is larger
-        than a majority, which could miss an acknowledged write and overwrite it.
+        Only an election quorum is sure to include a voter of every chosen value. Say that five voters commit with two
+        and elect with four. A and B have chosen a write. The majority C, D and E knows nothing of it, and would
+        overwrite it.
         """
         state = self.state
         if 1 + sum(not report.next for report in self._reports.values()) >= state.election_quorum:
@@ -149,8 +155,9 @@ class Elect(BallotElection):
     def on_preempted(self, peer: ReplicaId, message: Preempted) -> None:
         """Back off for a random time that doubles, so that one of two duelling proposers finishes.
 
-        A leader tries again at once: the promise may be left from a duel, and its followers ignore other proposers.
-        It does so twice in a row only if a quorum has followed it in between.
+        A leader tries again at once. Say that A has beaten C in an election, but D still has C's higher ballot as its
+        promise, and refuses A. A's followers ignore other proposers, so a pause would only leave the clients waiting. A
+        does so twice in a row only if a quorum has followed it in between.
         """
         state = self.state
         if state.role is Role.FOLLOWER or message.ballot <= max(self._ballot, state.term):
@@ -191,7 +198,8 @@ class Elect(BallotElection):
     def _lags(self, message: Prepare) -> bool:
         """True if the proposer is far behind. Compacted votes cannot be reported, and it would take them for gaps.
 
-        It would fill them with NOPs, in place of acknowledged writes.
+        Say that the proposer asks from slot 5 on, and this replica has compacted up to 100. The proposer would fill 5
+        to 100 with NOPs, in place of acknowledged writes. So this replica promises nothing, and campaigns itself.
         """
         state = self.state
         lagging = 0 if message.transfer else state.commit - state.limits.proposer_lag_slots
@@ -200,8 +208,8 @@ class Elect(BallotElection):
     def _promise(self, peer: ReplicaId, message: Prepare) -> None:
         """Promise the ballot, and report one page of votes from slot `message.first` on.
 
-        The report waits for the promise to be durable. An acceptor that forgot it could help a lower ballot to choose a
-        value that is in no report, and the proposer would choose another.
+        The report waits for the promise to be durable. Say that B reports to C that slot 9 is empty, and forgets its
+        promise in a power cut. B could then help the old leader A to choose x there, while C chooses y.
         """
         state, ballot, first = self.state, message.ballot, message.first
         self.follow(ballot)

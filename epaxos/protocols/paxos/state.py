@@ -60,8 +60,8 @@ class Slots(Entries):
     def rematch(self, commit: int, ballot: Ballot) -> None:
         """Count only chosen slots and the votes of this ballot.
 
-        A vote of a lower ballot may be for another payload than the leader's. It would be acknowledged as a copy of
-        that one, and executed in its place.
+        Say that this replica voted for A's x in slot 9, and has now promised C, which proposes y there. If the old vote
+        still counted, this replica would acknowledge slot 9 as a copy of y, and execute x in its place.
         """
         self.matched = commit
         self._match(ballot)

@@ -1,5 +1,8 @@
 """The view change and the recovery of VR ("Viewstamped Replication Revisited", 4.2 and 4.3).
 
+A *view* is a term, and its leader is the *primary*. A replica is *normal* in a view once its disk has the log with
+which that view began.
+
 A replica leaves its view only when a majority wants another, so one that was cut off disturbs no primary. The new
 primary is the next in rotation, whatever its log. It fetches the best log of a majority before it starts the view.
 
@@ -108,8 +111,9 @@ class Elect(BallotElection):
     def _join(self, view: int) -> None:
         """Join the change to a later view, or resume the present one after a restart.
 
-        A restart resumes only a view change that had not ended here: no view is led by two incarnations. The first may
-        have sent operations that its own disk lacks, and the second would give their numbers to other batches.
+        A restart resumes only a view change that had not ended here, so that no view is led twice. Say that the primary
+        A sent x to B as operation 9, and lost its own copy in a power cut. If A led the same view again, it would give
+        the number 9 to y, and B would take y for a duplicate and execute x.
         """
         state = self.state
         if view > state.term or (view == state.term and state.role is Role.RECOVERING and not state.is_synced):
@@ -118,8 +122,9 @@ class Elect(BallotElection):
     def _begin(self, view: int) -> None:
         """Leave all earlier views, and send the own log to the new primary.
 
-        DoViewChange waits for the view to be durable. The primary relies on this log's taking no more operations of
-        earlier views: one could be committed without being in the log that it has chosen.
+        DoViewChange waits for the view to be durable. Say that B sends its log to the new primary C, and forgets the
+        view in a power cut. B could then help the old primary A to commit a write that is not in the log which C has
+        chosen.
         """
         state = self.state
         self._stand(Role.CANDIDATE, view)
@@ -140,8 +145,9 @@ class Elect(BallotElection):
     def on_do_view_change(self, peer: ReplicaId, message: DoViewChange) -> None:
         """Choose, among the logs of a majority, the longest of those with the latest normal view.
 
-        A majority includes a replica with every committed operation. Length alone does not find it: a longer log of an
-        earlier view may hold uncommitted operations where a later view has committed others.
+        A majority includes a replica with every committed operation. Length alone does not find it. Say that A appended
+        operations 5 to 9 in view 1 and sent none, and that B and C committed another operation 5 in view 2. A's log is
+        the longest, and lacks that write.
         """
         state = self.state
         self._join(message.view)
@@ -156,7 +162,8 @@ class Elect(BallotElection):
     def _fetch(self) -> None:
         """Ask for the rest of the best log, or wait for the disk if it is complete.
 
-        A primary that started with less would give the numbers of acknowledged writes to other batches.
+        Say that the best log ends at 9, and this one at 5. If the view started now, operations 6 to 9, which may be
+        acknowledged writes, would be replaced by new batches.
         """
         state = self.state
         assert self._source is not None
