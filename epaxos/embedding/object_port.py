@@ -13,6 +13,7 @@ import trio
 
 from epaxos.config.security import UserConfig
 from epaxos.embedding.caller import Caller, NoEffect
+from epaxos.embedding.foresight import unreadable
 from epaxos.embedding.signatures import difference
 from epaxos.embedding.values import VALUES_SINCE, UnknownType
 from epaxos.errors import Refused, Rejected, Unknown
@@ -22,7 +23,10 @@ from epaxos.sessions.stamps import SessionId, check_number
 from epaxos.shell import admin
 
 INVOKE: Final = b"INVOKE"
-"""`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`."""
+"""`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`.
+
+The call of a write may have a fourth item, which 0.4.0 ignores: what its worker finds `readable` in the result.
+"""
 NO_EFFECT: Final = "NOEFFECT"
 """The code of the reply to a write whose number is used up, and has had no effect. A reason for that may follow."""
 _GRACE_S: Final = 1.0
@@ -105,6 +109,8 @@ def _own(caller: Caller, call: bytes, signature: bytes, *, writes: bool) -> tupl
         kwargs: Any = dict(schema.codec.restore(rest[1])) if rest[1:] else {}
         if why := difference(signature, method.encoded_signature, args, kwargs, schema.codec):
             raise Rejected("too_new", f"{at}, {method} {why}")
+        if rest[2:] and (why := unreadable(schema, method, rest[2])):
+            raise Rejected("too_new", f"{at}, {method} {why}: deploy that class to the worker")
         return method.encode(args, kwargs)
     except Rejected:
         raise

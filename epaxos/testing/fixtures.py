@@ -10,8 +10,10 @@ from contextlib import ExitStack
 import pytest
 
 from epaxos.config import Config
+from epaxos.embedding.foresight import unsaveable
 from epaxos.embedding.proxy import replicate
 from epaxos.embedding.replicated import Replicated
+from epaxos.embedding.schema import schema_of
 
 
 @pytest.fixture
@@ -20,6 +22,8 @@ def serve_object() -> Iterator[Callable[[Callable[[], Replicated]], str]]:
     with ExitStack() as stack:
 
         def serve(cls: Callable[[], Replicated]) -> str:
+            if why := unsaveable(schema_of(cls)):
+                raise TypeError(why)
             with socket.create_server(("127.0.0.1", 0)) as probe:
                 address = f"127.0.0.1:{probe.getsockname()[1]}"
             text = f'cluster = "test"\n[[replica]]\nname = "test"\npeer = "127.0.0.1:0"\nclient = "{address}"'

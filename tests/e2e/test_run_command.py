@@ -120,6 +120,22 @@ def test_a_wrong_command_line_gets_advice(words, advice, capsys, monkeypatch):
     assert advice in " ".join(capsys.readouterr().err.split())
 
 
+def test_a_state_that_could_not_be_saved_is_refused_at_the_start(service, start, serve_object):  # noqa: F811
+    class Spans(epaxos.Replicated):
+        span: range | None = None
+
+        @epaxos.writes
+        def put(self, end: int) -> None:
+            self.span = range(end)
+
+    with pytest.raises(TypeError, match=r"Spans\.span may hold a range"):
+        serve_object(Spans)
+    desk = service / "desk.py"
+    desk.write_text(desk.read_text().replace("holders: list[str]", "holders: list[range]"))
+    replica, _ = start("Desk.holders may hold a range", "epaxos", "run", "desk:Desk", "--dev")
+    assert replica.wait(120) == 2
+
+
 def test_an_error_of_the_replica_is_printed(service, start, cluster_text):
     (service / "cluster.toml").write_text(cluster_text(1))
     replica, _ = start("no replica 'XX'", "epaxos", "run", "desk:Desk", "XX", "--data", "data")

@@ -1,6 +1,7 @@
 """`connect` and backups, against a replicated object in a thread of this process."""
 
 import asyncio
+import enum
 import logging
 import os
 import subprocess
@@ -175,6 +176,58 @@ def test_a_client_reaches_only_what_the_class_of_the_replica_accepts(file):
         for call in b"\xff", cbor2.dumps(5), cbor2.dumps(["count"]), cbor2.dumps(["draw", ["ann"]]):
             with pytest.raises(epaxos.Rejected, match=r"malformed|Desk.draw writes"):
                 client.execute("INVOKE", call, signature, "read")
+
+
+def office_with(gates):
+    """Return a release whose tickets are for the last of these gates."""
+    Gate = enum.Enum("Gate", gates)  # noqa: N806
+
+    @dataclass
+    class Ticket:
+        gate: Gate
+
+    class Office(epaxos.Replicated):
+        sold = 0
+
+        @epaxos.writes
+        def sell(self) -> list[Ticket]:
+            self.sold += 1
+            return [Ticket(Gate[gates[-1]])]
+
+        @epaxos.reads
+        def gate(self) -> Gate:
+            return Gate[gates[-1]]
+
+        @epaxos.reads
+        def count(self) -> int:
+            return self.sold
+
+    return Office
+
+
+def test_a_call_whose_result_a_worker_could_not_read_has_no_effect(tmp_path):
+    old, new, newer = map(office_with, (["A"], ["A", "B"], ["A", "B", "C"]))
+    file = write_file(tmp_path)
+    with epaxos.replicate(new, file, "CA", data=tmp_path / "CA", clients=True, log=logging.getLogger("desk")):
+        with epaxos.connect(old, file) as office:
+            with pytest.raises(epaxos.Rejected, match=r"too_new: .*may return Gate\.B, which this worker lacks"):
+                office.sell()
+            with pytest.raises(epaxos.Rejected, match=r"too_new: .*Gate has no member 'B'"):
+                office.gate()
+            assert office.count() == 0
+        with epaxos.connect(newer, file) as office:
+            assert office.sell()[0].gate.name == "B"
+
+
+def test_a_replica_warns_at_its_start_of_a_state_that_it_could_not_save(tmp_path, caplog):
+    class Files(Desk):
+        def __init__(self):
+            self.drawn: list[range] = []
+
+    file, log = write_file(tmp_path), logging.getLogger("desk")
+    with epaxos.replicate(Files, file, "CA", data=tmp_path / "CA", log=log) as files:
+        assert files.count() == 0
+    assert "Files.drawn may hold a range" in caplog.text
 
 
 def test_a_replica_takes_calls_only_if_it_says_so_and_its_directory_names_connect(tmp_path):

@@ -100,6 +100,7 @@ run.params += [each for each in replica.params if each.name not in _NOT_SHARED]
 
 def _imported(target: str) -> Any:
     """Return the class of `MODULE:CLASS`. An error in the module's own code keeps its traceback."""
+    from epaxos.embedding.foresight import unsaveable
     from epaxos.embedding.schema import schema_of
 
     module, _, path = target.partition(":")
@@ -114,7 +115,8 @@ def _imported(target: str) -> Any:
         raise click.UsageError(f"cannot import {module} in {os.getcwd()}: {error}") from None
     try:
         cls: Any = reduce(getattr, path.split("."), imported)
-        schema_of(cls)
+        if why := unsaveable(schema_of(cls)):
+            raise TypeError(why)
     except (AttributeError, TypeError) as error:
         raise click.UsageError(f"cannot run {target}: {error}") from None
     return cls

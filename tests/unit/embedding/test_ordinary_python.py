@@ -1,6 +1,7 @@
 """Each pair of the features of models and dataclasses survives a call, a result, a snapshot and a new field."""
 
 import dataclasses
+import functools
 import itertools
 import sys
 import types
@@ -11,18 +12,21 @@ import pytest
 import epaxos
 from epaxos.embedding.commands import array_of
 from epaxos.embedding.encoding.encoder import PyEncoder
+from epaxos.embedding.foresight import readable, unreadable, unsaveable
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.outcomes import raised, result_of
 from epaxos.embedding.schema import schema_of
 from epaxos.embedding.state import ObjectState
 from epaxos.embedding.values import UnknownType, lacking
+from epaxos.testing import MachineFault, check_replicated
 
 SOURCE = """
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Address, IPv6Network
-from typing import Annotated, ClassVar, Generic, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Generic, Literal, Protocol, TypedDict, TypeVar
 from pydantic import *
+import collections.abc, datetime, pathlib, re
 import epaxos
 
 T = TypeVar("T")
@@ -37,13 +41,20 @@ class Page(BaseModel, Generic[T]):
 class Box(Generic[T]):
     item: T
 
+class Named(Protocol):
+    name: str
+
+Row, Files = TypedDict("Row", dict(at=int)), TypedDict("Files", dict(at=pathlib.Path))
+
 {head}
     count: int = 2
 {body}
 
 class Office(epaxos.Replicated):
+    things: list[Thing]
+
     def __init__(self):
-        self.things: list[Thing] = []
+        self.things = []
 
     @epaxos.writes
     def echo(self, thing: Thing) -> Thing:
@@ -94,6 +105,12 @@ def frozen(module, thing):
     return state.freeze()
 
 
+def refusal(worker, replica):
+    """Return why the replica of one release refuses the call of a worker of another."""
+    theirs, own = schema_of(worker.Office), schema_of(replica.Office)
+    return unreadable(own, own.methods["echo"], readable(theirs, theirs.methods["echo"]))
+
+
 def plain(value):
     """Return what is equal for the values of two releases."""
     if dataclasses.is_dataclass(value):
@@ -109,6 +126,7 @@ def test_two_features_survive(release, head, names):
     lines = [FEATURES[head][name] for name in names]
     old = release(head, *lines)
     schema, thing = schema_of(old.Office), old.Thing(count=5)
+    assert not unsaveable(schema) and not refusal(old, old)
     before = schema.codec.encoder.encode(thing)
     expected = [plain(getattr(thing, name)) for name in names]
     for name in ("second", "third"):
@@ -152,6 +170,42 @@ def test_an_old_worker_drops_a_new_field_of_a_result_but_a_replica_does_not(rele
         codec.loads(data)
 
 
+@pytest.mark.parametrize("head", FEATURES)
+@pytest.mark.parametrize(
+    ("at_worker", "at_replica", "why"),
+    [
+        ("", "box: Box[int] | None = None", ""),
+        ("box: Box[int] | None = None", "box: None = None", ""),
+        ("box: None = None", "box: dict[str, Box[int]] | None = None", "may return Box, which this worker lacks"),
+        ("host: None = None", "host: IPv4Address | None = None", "may return IPv4Address, which this worker lacks"),
+        ("_: KW_ONLY\ngate: str", "", "returns no Thing.gate, for which this worker has no default"),
+    ],
+)
+def test_a_write_is_refused_only_if_its_worker_could_not_read_the_result(release, head, at_worker, at_replica, why):
+    worker = release(head, at_worker)
+    schema_of(worker.Office)
+    assert refusal(worker, release(head, at_replica)) == why
+
+
+@pytest.mark.parametrize(
+    ("head", "hint", "kind"),
+    [
+        *((MODEL, hint, "") for hint in ("Any", "AwareDatetime", "Json[int]", "JsonValue", "PositiveInt", "UUID4")),
+        *((DATACLASS, hint, "") for hint in ("object", "Named", "Row", "collections.abc.Sequence[datetime.date]")),
+        (DATACLASS, "ClassVar[re.Pattern]", ""),
+        (DATACLASS, "collections.defaultdict[str, int]", "defaultdict"),
+        (DATACLASS, "Box[complex]", "complex"),
+        (DATACLASS, "Files", "Path"),
+        (MODEL, "Page[FilePath] | None", "Path"),
+        (MODEL, "list[Annotated[re.Pattern, 1]]", "Pattern"),
+        (MODEL, "ByteSize", "ByteSize"),
+    ],
+)
+def test_an_annotation_that_no_snapshot_could_hold_is_found(release, head, hint, kind):
+    why = unsaveable(schema_of(release(head, f"odd: {hint} = None").Office))
+    assert f" may hold a {kind}, " in why if kind else not why
+
+
 def test_a_voter_without_addresses_is_known_to_lack_them(release):
     new = release(DATACLASS, FEATURES[DATACLASS]["host"])
     schema = schema_of(new.Office)
@@ -167,3 +221,27 @@ def test_an_exception_keeps_its_class_if_one_side_is_a_script(release, at_replic
     worker.__file__ = "/srv/office.py"
     with pytest.raises(worker.SoldOut, match="none"):
         result_of(schema_of(worker.Office).codec, cbor2.loads(outcome))
+
+
+def test_the_kit_finds_a_cached_property_that_goes_stale():
+    @dataclasses.dataclass
+    class Cart:
+        count: int = 0
+
+        @functools.cached_property
+        def total(self):
+            return 3 * self.count
+
+    class Till(epaxos.Replicated):
+        Known = Cart
+
+        def __init__(self):
+            self.cart = Cart()
+
+        @epaxos.writes
+        def add(self):
+            self.cart.count += 1
+            return self.cart.total
+
+    with pytest.raises(MachineFault, match="save and load"):
+        check_replicated(Till, lambda till, rng: till.add(), count=10)
