@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
@@ -22,6 +23,8 @@ class Path:
     bytes_per_s: int | None = None
     is_silent: bool = False
     """True while nothing arrives, and nothing breaks."""
+    packet_bytes_max: int = sys.maxsize
+    """Larger data never arrives, and so nothing behind it in its connection does."""
     is_blocked: bool = False
     """True while connections in this direction are refused."""
     calls: list[Socket] = field(default_factory=list)
@@ -36,6 +39,10 @@ class Socket(trio.abc.Stream, Carrier):
     def __init__(self, agenda: Agenda, path: Path) -> None:
         self.socket = self
         """As `trio.SocketStream.socket`."""
+        self.window_bytes: int | None = None
+        """If set, an endpoint at the other end can send only this much more than was read here."""
+        self._unsent = b""
+        """The output of the endpoint that this window has not taken."""
         self._agenda = agenda
         self._path = path
         self._arriving: deque[tuple[int, bytes]] = deque()
@@ -49,6 +56,11 @@ class Socket(trio.abc.Stream, Carrier):
         self._changed = trio.lowlevel.ParkingLot()
         self._carried: tuple[Context, Endpoint] | None = None
         self._why = ""
+
+    @property
+    def endpoint(self) -> Endpoint | None:
+        """The endpoint that it carries, until the connection ends."""
+        return self._carried and self._carried[1]
 
     def reset(self) -> None:
         """Break the connection, and lose the data in flight."""
@@ -74,8 +86,9 @@ class Socket(trio.abc.Stream, Carrier):
         self._agenda.add(sent_us + path.delay_us if path.delay_us else 0, self.other.deliver)
 
     def _take(self, at_us: int) -> bytes | None:
-        if self._arriving and self._arriving[0][0] <= at_us and not self.other._path.is_silent:
-            return self._arriving.popleft()[1]
+        path = self.other._path
+        if self._arriving and self._arriving[0][0] <= at_us and not path.is_silent:
+            return self._arriving.popleft()[1] if len(self._arriving[0][1]) <= path.packet_bytes_max else None
         return None
 
     def deliver(self) -> None:
@@ -107,6 +120,8 @@ class Socket(trio.abc.Stream, Carrier):
             self._check()
         if not data or (max_bytes is not None and len(data) > max_bytes):
             self._arriving.appendleft((0, data[max_bytes:]))
+        if self.window_bytes is not None:
+            self.other.wake()
         return data[:max_bytes]
 
     async def aclose(self) -> None:
@@ -169,8 +184,15 @@ class Socket(trio.abc.Stream, Carrier):
         if self._carried is not None:
             self._carried[0].run(self._drain, self._carried[1])
 
+    @property
+    def _room_bytes(self) -> int:
+        if self.window_bytes is None:
+            return sys.maxsize
+        return self.window_bytes - sum(len(data) for _, data in self._arriving)
+
     def _drain(self, endpoint: Endpoint) -> None:
-        while self._carried and (data := endpoint.outgoing()):
+        while self._carried and (room := self.other._room_bytes) and (data := self._unsent or endpoint.outgoing()):
+            data, self._unsent = data[:room], data[room:]
             self._send(bytes(data))
             endpoint.sent(len(data))
         if self._carried and (due_us := endpoint.due_us) is not None:

@@ -95,13 +95,14 @@ async def break_reload(world: World) -> None:
         return
     right = host.file.read_text()
     wrong = world.rng.choice(['[[user]]\nname = "new"\nrole = "read"\npassword = { file = "missing" }\n', "[[user\n"])
-    await _reload(world, {host: right + wrong})
+    await reload(world, {host: right + wrong})
     await _must_name(world, host, "a failed reload", "config check")
-    await _reload(world, {host: right})
+    await reload(world, {host: right})
     await _must_forget(world, host, "a failed reload", "config check")
 
 
-async def _reload(world: World, files: dict[Host, str]) -> None:
+async def reload(world: World, files: dict[Host, str]) -> None:
+    """Give these hosts new files, and have their replicas read them."""
     for host, text in files.items():
         host.file.write_text(text)
         if host.is_running and host.replica is not None:
@@ -121,7 +122,7 @@ async def change_users(world: World) -> None:
         world.users.pop(name, None)
     world.tell(f"the users are now {world.users}")
     FILE.write_text(world.with_users(FILE.read_text()))
-    await _reload(world, {host: world.with_users(host.file.read_text()) for host in world.hosts if host.file.exists()})
+    await reload(world, {host: world.with_users(host.file.read_text()) for host in world.hosts if host.file.exists()})
     for host in world.cluster.voters:
         for _, password in dict.fromkeys(each[name] for each in (before, world.users) if name in each):
             await check_login(world, host, name, password)

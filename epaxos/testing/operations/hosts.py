@@ -33,6 +33,8 @@ class Host:
     ahead_s: float = 0.0
     """The error of its wall clock."""
     is_memory_full: bool = False
+    clients_bytes: Callable[[], int] = int
+    """Returns the memory that its replica uses for bad neighbours."""
     frozen_until_us: int = 0
     """The virtual time before which its replica makes no turn."""
     drive: VirtualDisk = field(default_factory=lambda: VirtualDisk(sync_us=5_000))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import math
+import sys
 from collections.abc import Callable
 from typing import Self
 
@@ -95,14 +96,15 @@ class Network:
             socket.reset()
 
     def mend(self, one: Host, other: Host) -> None:
-        """End the blocks and the silence between two hosts."""
+        """End the blocks, the losses and the silence between two hosts."""
         for path in self.path(one, other), self.path(other, one):
             path.is_blocked = path.is_silent = False
+            path.packet_bytes_max = sys.maxsize
             for socket in path.calls:
                 self.agenda.add(0, socket.deliver)
                 self.agenda.add(0, socket.other.deliver)
 
-    async def dial(self, host: str, port: int) -> trio.abc.Stream:
+    async def dial(self, host: str, port: int) -> Socket:
         """As `trio.open_tcp_stream`."""
         process, address = PROCESS.get(), Address(host, port)
         await trio.lowlevel.checkpoint()

@@ -15,7 +15,18 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.terminal.console import leaves
-from epaxos.testing.operations import aftermath, backups, changes, divergence, findings, health, keys, leases, mishaps
+from epaxos.testing.operations import (
+    aftermath,
+    backups,
+    changes,
+    divergence,
+    findings,
+    health,
+    keys,
+    leases,
+    mishaps,
+    neighbours,
+)
 from epaxos.testing.operations.commands import Program
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.system import virtual_system
@@ -35,6 +46,8 @@ FEATURES: Final = {
     Feature.ROUNDS: 0.25,
 }
 """The share of the seeds with each feature."""
+NEIGHBOURS_SHARE: Final = 0.5
+"""The share of the seeds whose repaired cluster gets a bad neighbour."""
 STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
     "add": (4, changes.add),
     "remove": (4, changes.remove),
@@ -174,6 +187,8 @@ async def _play(world: World, result: Result) -> None:
             await _take(world, result, kind := rng.choice(CHAINS[kind]))
     world.tell("-- the end")
     await aftermath.finish(world)
+    if rng.random() < NEIGHBOURS_SHARE:
+        await neighbours.visit(world, rng.choice(list(neighbours.KINDS)))
 
 
 async def _take(world: World, result: Result, kind: str) -> None:

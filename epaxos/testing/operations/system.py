@@ -32,6 +32,8 @@ from epaxos.testing.operations.network import Network, Port
 from epaxos.testing.virtual.cluster import BEGAN_US
 
 MEMORY_BYTES: Final = 1 << 30
+USUAL_BYTES: Final = 32 << 20
+"""The memory that a replica uses unless something fills it."""
 _IN_MEMORY: Final = Path("/dev/shm")
 _OF_THE_PROCESS: Final = (
     *("gc.collect", "gc.freeze", "gc.unfreeze", "gc.set_threshold", "sys.setswitchinterval", "resource.setrlimit"),
@@ -116,7 +118,8 @@ def _machine() -> PyKv:
 
 
 def _sizes() -> heap.Sizes:
-    used_bytes = MEMORY_BYTES * 3 // 4 if PROCESS.get().host.is_memory_full else MEMORY_BYTES // 10
+    host = PROCESS.get().host
+    used_bytes = MEMORY_BYTES * 3 // 4 if host.is_memory_full else USUAL_BYTES + host.clients_bytes()
     return heap.Sizes(used_bytes, used_bytes, used_bytes)
 
 
