@@ -27,10 +27,10 @@ DRIVING: Final = {"replay", "turn", "shut"}
 VIEWS: Final = {
     *("applied", "snapshots", "configuration", "epoch", "lane", "me", "n", "has_work"),
     *("entries", "lag_us", "new_session", "outstanding", "reload_protocol", "state_age_ms", "status", "time_ms"),
-    *("executor.executed", "peers.has_majority", "peers.later", "protocol.obstacle", "protocol.status"),
+    *("executor.executed", "peers.has_majority", "peers.later", "protocol.why_not_ready", "protocol.status"),
     *("local_reads.counters", "local_reads.current", "local_reads.status"),
     *("meter.commands_behind", "meter.disk_lag_us", "meter.fitness"),
-    *("preflight.obstacle", "preflight.own_obstacle", "preflight.present_obstacle"),
+    *("preflight.check", "preflight.check_own", "preflight.check_present"),
     *("repair.pending", "repair.repaired"),
 }
 """The ways to read an engine. A new one must change nothing that a turn reads."""

@@ -217,7 +217,7 @@ async def miss_a_change(cluster: Cluster) -> None:
 async def test_settle_at_a_voter_that_lags_ends_with_its_own_stop(autojump_clock: MockClock, cluster: Cluster) -> None:
     ir = cluster.replicas["IR"]
     await miss_a_change(cluster)
-    ir._driver.engine.preflight.obstacle = lambda following, asked_us: None  # as if the check came before the change
+    ir._driver.engine.preflight.check = lambda following, asked_us: None  # as if the check came before the change
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ir.settle)
         await trio.sleep(1)

@@ -32,7 +32,7 @@ class NoProtocol(Protocol):
     def status(self) -> Mapping[str, object]:
         return {}
 
-    def obstacle(self) -> str:
+    def why_not_ready(self) -> str:
         return "it does not vote"
 
     def digest(self) -> bytes:

@@ -40,9 +40,9 @@ class Paxos(LeaderProtocol):
             },
         )
 
-    def obstacle(self) -> str:
+    def why_not_ready(self) -> str:
         """With flexible quorums, say why a majority may not be enough."""
-        text, state = super().obstacle(), self.state
+        text, state = super().why_not_ready(), self.state
         if text and state.election_quorum > state.quorum:
             return f"{text}, and an election needs {state.election_quorum} voters"
         return text

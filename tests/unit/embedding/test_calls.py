@@ -19,7 +19,7 @@ import pytest
 
 import epaxos
 from epaxos.embedding.commands import Header, array_of, command_of
-from epaxos.embedding.deploys import capabilities_of, obstacle
+from epaxos.embedding.deploys import capabilities_of, why_refused
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.outcomes import result_of
 from epaxos.embedding.schema import schema_of
@@ -335,7 +335,7 @@ def release(parameters):
 def test_a_call_must_mean_the_same_to_every_voter_and_in_every_replay(theirs, own, args, kwargs, why):
     schema = schema_of(release(own))
     call, _ = schema.methods["put"].encode(args, kwargs)
-    found = obstacle(schema, call, {"VA": capabilities_of(schema_of(release(theirs)))})
+    found = why_refused(schema, call, {"VA": capabilities_of(schema_of(release(theirs)))})
     assert why in found and bool(found) == bool(why) == ("VA " in found)
     site = Site(release(own))
     site.machine = ObjectMachine(release(theirs))
@@ -433,7 +433,7 @@ def test_a_nested_object_keeps_its_calls_when_its_attribute_is_renamed():
     assert old("visits.add") == 3
     voters = {"VA": capabilities_of(old.schema)}
     calls = [new.schema.methods[name].encode((), {})[0] for name in ("hits.add", "misses.add")]
-    assert [bool(obstacle(new.schema, call, voters)) for call in calls] == [False, True]
+    assert [bool(why_refused(new.schema, call, voters)) for call in calls] == [False, True]
 
 
 def test_a_lock_expires_and_each_holder_has_a_higher_token():
