@@ -38,6 +38,7 @@ OUTSIDE: Final = "outside"
 
 _CONFINE: Final = """
 mount --bind "$0/hosts" /etc/hosts
+mount --bind "$0/resolv.conf" /etc/resolv.conf
 mount --bind "$0/nsswitch.conf" /etc/nsswitch.conf
 exec setpriv --pdeathsig KILL --no-new-privs --bounding-set -all "$@"
 """
@@ -73,6 +74,7 @@ class Hosts:
             self.ip(OUTSIDE, pair, f"link set port{at} master eth0 up")
         for name, address in {OUTSIDE: "172.28.74.1", **self.addresses}.items():
             self.ip(name, f"address add {address}/24 dev eth0", "link set eth0 up", "link set lo up")
+        (folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")
         (folder / "nsswitch.conf").write_text("hosts: files\n")
         self.publish(*names)
 

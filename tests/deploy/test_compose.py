@@ -38,6 +38,7 @@ def test_haproxy_moves_clients_off_a_partitioned_replica(tmp_path: Path) -> None
         hosts.wait_ready()
         assert hosts.run("ca", *COMPOSE["ca"]["healthcheck"]["test"][1:]).startswith("healthy")
         hosts.run(OUTSIDE, "haproxy", "-c", "-dW", "-f", "haproxy.cfg")
+        hosts.publish("ca", "va")  # the proxy starts although a name has no address
         hosts.start(OUTSIDE, "haproxy", "-db", "-f", "haproxy.cfg")
         until(lambda: b'"name": "CA"' in through_proxy(b"EPAXOS STATUS"))
         cut = [f"blackhole {hosts.addresses[name]}" for name in ("va", "ir")]
