@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from epaxos.membership.lease_change import LeaseChange
 from epaxos.testing.operations.world import World
 from tests.support.world import failure, in_a_world
 
@@ -22,3 +23,8 @@ async def test_it_warns_of_a_lease_that_outlasts_the_commands(world: World) -> N
     for lease_ms, warns in (("1500", False), ("60000", True)):
         messages = await failure(world, 0, "local-reads", "add", "config:", "--lease-ms", lease_ms, "--dry-run")
         assert ("commands time out after 2000 ms" in messages) == warns
+
+
+def test_a_lease_that_outlasts_the_patience_of_redis_clients_has_a_warning() -> None:
+    assert not LeaseChange(lease_ms=3_000).warning(request_timeout_ms=10_000)
+    assert "applies a write several times" in LeaseChange(lease_ms=8_000).warning(request_timeout_ms=10_000)
