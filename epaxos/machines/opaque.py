@@ -12,7 +12,15 @@ from typing import Final
 
 from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import EpaxosError, MachineError, Refused
-from epaxos.machines.interface import SNAPSHOT_VERSIONS, BatchMachine, Frozen, FrozenChunks, StateMachine, has_snapshots
+from epaxos.machines.interface import (
+    SNAPSHOT_VERSIONS,
+    BatchMachine,
+    DescribedMachine,
+    Frozen,
+    FrozenChunks,
+    StateMachine,
+    has_snapshots,
+)
 from epaxos.packing import payloads, read_mask
 
 OPAQUE_OP: Final = 0x01
@@ -99,6 +107,12 @@ class OpaqueMachine(BatchMachine):
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self._name = type(machine).__name__
+        self.skips_reads = isinstance(machine, DescribedMachine)
+        """True if a logged read runs only where its client waits. Otherwise a long scan at CA would stop VA too.
+
+        That holds for replicated objects, whose reads are marked. To another machine, a program may have proposed a
+        command with an effect that names only keys to read.
+        """
         self.snapshot_version = machine.snapshot_version
         if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < SNAPSHOT_VERSIONS:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
@@ -107,7 +121,11 @@ class OpaqueMachine(BatchMachine):
         commands = payloads(batch.data, HEADER.size)
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
-        replies = self._apply(commands, read_mask(batch.data, HEADER.size))
+        queries = read_mask(batch.data, HEADER.size)
+        if not spans and self.skips_reads:
+            commands = [command for command, is_query in zip(commands, queries, strict=True) if not is_query]
+            queries = bytes(len(commands))
+        replies = self._apply(commands, queries)
         if spans.count(1) == len(spans) == len(replies):
             return replies
         each = iter(replies)
