@@ -31,6 +31,7 @@ _TAIL: Final = """
 ## Settings
 
 - Keep programs apart by a prefix of their keys, as by `global_keyprefix` of celery and kombu. There is only database 0.
+- Let a supervisor restart the workers of celery. They retry only errors of the connection, and exit on `NOQUORUM`.
 - Give a Redlock the address of one replica. All replicas have the same keys, so a second one would refuse the lock.
 - dramatiq, and `RedisChannelLayer` of channels-redis, run a script for each message that [conflicts with all other
   commands](scripts.md#what-a-script-touches). `RedisPubSubChannelLayer` runs none.
