@@ -167,6 +167,7 @@ async def test_a_file_with_other_members_is_overridden_and_another_secret_is_ref
     async with epaxos.open_replica(three, "CA", Register(), data=tmp_path):
         pass
     identity = json.loads((tmp_path / "identity").read_text())
+    del identity["checksum"]
     identity["peers"] = {"VA": {"disk": "0a" * 16, "incarnation": 1}}
     (tmp_path / "identity").write_text(json.dumps(identity))
     for changed in (four, swapped):

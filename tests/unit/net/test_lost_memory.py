@@ -385,7 +385,7 @@ def test_a_first_start_that_a_power_cut_tore_begins_again(tmp_path: Path, monkey
 def as_written_by_0_1_0(path: Path, **changes: Any) -> None:
     """Take from a directory what release 0.1.0 does not write."""
     said = json.loads((path / "identity").read_text())
-    for name in ("life", "reached", "machine", "agreed"):
+    for name in ("life", "reached", "machine", "agreed", "checksum"):
         del said[name]
     said["peers"] = {peer: {"disk": met["disk"], "incarnation": 1} for peer, met in said["peers"].items()}
     (path / "identity").write_text(json.dumps(said | changes))
@@ -404,7 +404,7 @@ def test_a_directory_of_0_1_0_opens_and_is_watched_from_then_on(stopped: Path) -
 
 def test_a_directory_that_0_1_0_used_in_between_opens(stopped: Path) -> None:
     said = json.loads((stopped / "identity").read_text())
-    for name in ("life", "reached", "machine", "agreed"):
+    for name in ("life", "reached", "machine", "agreed", "checksum"):
         del said[name]
     (stopped / "identity").write_text(json.dumps(said | {"incarnation": 9}))
     with used(stopped) as mounted:

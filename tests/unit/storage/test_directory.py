@@ -7,6 +7,7 @@ import os
 import resource
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -68,7 +69,7 @@ def test_the_incarnation_grows_at_every_start_and_nothing_else_changes(tmp_path:
         if before:
             assert after["life"] != before["life"]
             assert after["reached"] >= before["reached"]
-            assert after == {**before, **{name: after[name] for name in ("incarnation", "life", "reached")}}
+            assert after == {**before, **{name: after[name] for name in ("incarnation", "life", "reached", "checksum")}}
         before = after
 
 
@@ -233,6 +234,18 @@ def damaged_identities() -> dict[str, bytes]:
         "agreed to no version": json.dumps({**sound, "agreed": 0}).encode(),
         "schema 0": json.dumps({**sound, "schema": 0}).encode(),
     }
+
+
+def test_no_flipped_bit_changes_an_identity_unnoticed(tmp_path: Path) -> None:
+    with opened(tmp_path) as directory:
+        meet(directory, "VA")
+    sound = (tmp_path / "identity").read_bytes()
+    with looked_at(tmp_path) as written:
+        pass
+    for at, byte in enumerate(sound):
+        (tmp_path / "identity").write_bytes(sound[:at] + bytes([byte ^ 1]) + sound[at + 1 :])
+        with suppress(StorageError), looked_at(tmp_path) as found:
+            assert found == written
 
 
 @pytest.mark.parametrize("damage", damaged_identities())
