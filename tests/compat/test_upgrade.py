@@ -112,6 +112,30 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
     assert not judgement.undecided
 
 
+@pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda each: each.version)
+async def test_the_last_release_opens_what_this_one_wrote(released: tuple[str, ...], tmp_path: Path) -> None:
+    """All replicas are killed, so the newest writes are only in the write-ahead logs."""
+    spec = ClusterSpec(names=NAMES, directory=tmp_path, program=released, limits={"checkpoint_bytes": 1 << 16})
+    written: dict[str, bytes] = {}
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            for program in (ClusterSpec.program, released, None):
+                await cluster.wait_ready(within_s=WITHIN_S)
+                for name in NAMES:
+                    assert await cluster.ask(name, "MGET", "none", *written) == [None, *written.values()]
+                if program is None:
+                    break
+                for size_bytes in (10, 40_000, 40_000, 40_000, 10, 5_000):
+                    value = os.urandom(size_bytes // 2).hex()
+                    await cluster.ask("CA", "SET", key := f"key {len(written)}", value)
+                    written[key] = value.encode()
+                for name in NAMES:
+                    await cluster.kill(name)
+                cluster.spec = replace(spec, program=program)
+                for name in NAMES:
+                    await cluster.launch(name)
+
+
 @pytest.mark.parametrize(("release", "protocol"), MIXED, ids=lambda each: getattr(each, "version", each))
 async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol: str, tmp_path: Path) -> None:
     """Each release coordinates the commands whose results a later version changes, and fetches the other's snapshot."""
