@@ -19,7 +19,7 @@ SECTIONS: Final = {
     "Use its keys": "get set del do watch lock",
     "Monitor it": "status health top",
     "Change it": "members protocol local-reads finish-upgrade",
-    "Back up and repair": "backup restore recover inspect reset-state",
+    "Back up and repair": "backup restore recover scrub inspect reset-state",
     "Move from and to Redis": "import export",
     "Plan and measure": "plan topology bench",
 }

@@ -49,6 +49,9 @@ class Administered(Interface):
     def export(self, *arguments: str) -> bytes:
         """See `Replica.export`."""
 
+    def scrub(self) -> int:
+        """See `Replica.scrub`."""
+
 
 class Request(NamedTuple):
     """The input of an admin command."""
@@ -73,7 +76,7 @@ class AdminCommand(NamedTuple):
     run: Callable[[Request], str | bytes | None]
     """The handler. It returns the reply, or None for OK, and raises EpaxosError for an error reply."""
     changes: bool = False
-    """True if the subcommand needs the admin role, because it changes the cluster or reveals all data."""
+    """True if the subcommand needs the admin role, because it changes the cluster, or reads all data."""
 
 
 def _backup(request: Request) -> bytes:
@@ -106,6 +109,10 @@ def _metrics(request: Request) -> str:
     return request.replica.prometheus()
 
 
+def _scrub(request: Request) -> str:
+    return str(request.replica.scrub())
+
+
 def _status(request: Request) -> str:
     return json.dumps({**request.replica.status(), "clients": request.clients}, sort_keys=True)
 
@@ -118,6 +125,7 @@ COMMANDS: Final = {
         AdminCommand("change", -3, "Check, start, follow or cancel a change of the configuration.", _change, True),
         AdminCommand("members", 2, "The epoch, the protocol, the voters and the learners, as JSON.", _members),
         AdminCommand("metrics", 2, "Counters and latencies of this replica, for Prometheus.", _metrics),
+        AdminCommand("scrub", 2, "Begin a check of this replica's disk, and return its number.", _scrub, True),
         AdminCommand("status", 2, "Counters and watermarks of this replica, as JSON.", _status),
     )
 }

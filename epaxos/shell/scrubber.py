@@ -13,16 +13,21 @@ import lmdb
 import trio
 
 from epaxos.engine.submission import Damaged, Scrubbed
+from epaxos.errors import Refused
 from epaxos.observe.findings import Findings
 from epaxos.protocols.interface import LogView
+from epaxos.runtime.nursery import bare_nursery
 from epaxos.storage.damage import SpoiledRecord, damaged
-from epaxos.storage.scrub import Scrub, UnknownFormat
+from epaxos.storage.interface import Store
+from epaxos.storage.scrub import Scrub
 from epaxos.storage.wal_store import WalStore
 
 BYTES_PER_S: Final = 4 << 20
 """The most that a scrub reads in a second. More would take the disk and the interpreter from the clients."""
 FIRST_S: Final = 60
 """The first scrub begins this soon, since a replica may never run for a whole interval."""
+OVERDUE_S_MIN: Final = 3600
+"""A scrub is overdue when the next one is due, but not before it has run for this long."""
 PAUSE_S: Final = 0.01
 """The shortest pause between two steps."""
 
@@ -53,27 +58,52 @@ class WatchedLog:
             raise
 
 
-async def run_scrubs(store: WalStore, every_s: float, findings: Findings, post: Post) -> None:
-    """Begin a scrub every `every_s`, until cancelled."""
-    await trio.sleep(min(every_s, FIRST_S))
-    while True:
-        next_s = trio.current_time() + every_s
-        try:
-            await _run(store.scrub(), findings, post)
-            findings.on_scrub("")
-        except UnknownFormat:
-            findings.on_scrub("its data file is in the format of LMDB 1, which the scrub cannot read")
-        except (OSError, lmdb.Error) as error:
-            findings.on_scrub(str(error))
-        post(Scrubbed())
-        await trio.sleep_until(next_s)
+class Scrubber:
+    """Runs the scrubs of one incarnation, one at a time."""
 
+    def __init__(self, store: Store, every_s: float, findings: Findings, post: Post) -> None:
+        self._store = store
+        self._every_s = every_s
+        self._findings = findings
+        self._post = post
+        self._begun = 0
+        self._asked = trio.Event()
 
-async def _run(scrub: Scrub, findings: Findings, post: Post) -> None:
-    while not scrub.is_done:
-        read_bytes = scrub.read_bytes
-        for key in await trio.to_thread.run_sync(scrub.step):
-            post(Damaged(key))
-        if scrub.bad_page:
-            findings.on_damage(damaged(f"in the data file, {scrub.bad_page}"))
-        await trio.sleep(max(PAUSE_S, (scrub.read_bytes - read_bytes) / BYTES_PER_S))
+    def ask(self) -> int:
+        """Have a scrub begin as soon as none runs. Return the value of `scrub.ended` in the status after it."""
+        if not isinstance(self._store, WalStore):
+            raise Refused("this replica keeps its records in memory, so it has no disk to scrub")
+        self._asked.set()
+        return self._begun + 1
+
+    async def run(self) -> None:
+        """Begin a scrub every `every_s`, and when one is asked for, until cancelled."""
+        next_s = trio.current_time() + min(self._every_s, FIRST_S)
+        while isinstance(self._store, WalStore):
+            with trio.move_on_at(next_s):
+                await self._asked.wait()
+            self._begun, self._asked, next_s = self._begun + 1, trio.Event(), trio.current_time() + self._every_s
+            async with bare_nursery() as nursery:
+                nursery.start_soon(self._report_if_overdue)
+                try:
+                    await self._read(self._store.scrub())
+                    self._findings.on_scrub("")
+                except (OSError, lmdb.Error) as error:
+                    self._findings.on_scrub(str(error))
+                nursery.cancel_scope.cancel()
+            self._post(Scrubbed())
+
+    async def _report_if_overdue(self) -> None:
+        """A log that grows faster than `BYTES_PER_S` keeps a scrub from the snapshot, whose keys sort behind it."""
+        await trio.sleep(overdue_s := max(self._every_s, OVERDUE_S_MIN))
+        self._findings.on_scrub_failure(f"it has not ended after {overdue_s / 3600:.0f} h")
+
+    async def _read(self, scrub: Scrub) -> None:
+        while not scrub.is_done:
+            read_bytes = scrub.read_bytes
+            for key in await trio.to_thread.run_sync(scrub.step):
+                self._post(Damaged(key))
+            if scrub.bad_page:
+                self._findings.on_damage(damaged(f"in the data file, {scrub.bad_page}"))
+            self._findings.scrubbed_bytes = scrub.read_bytes
+            await trio.sleep(max(PAUSE_S, (scrub.read_bytes - read_bytes) / BYTES_PER_S))

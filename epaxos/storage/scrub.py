@@ -1,7 +1,8 @@
 """The scrub: reads all records of a running replica from the disk itself, and checks them. It never writes.
 
 LMDB reads through the page cache, which may hide a damaged disk until the next reboot, and it aborts the process on
-some damaged pages. So this module reads the pages with O_DIRECT, in the layout that `datafile.py` describes.
+some damaged pages. So this module reads the pages with O_DIRECT, in the layout that `datafile.py` describes, or in that
+of LMDB 1.0.
 
 `shell/scrubber.py` calls `Scrub.step` in a thread. Each step holds a read transaction, whose pages LMDB neither changes
 nor reuses. A step is short, since the file grows while it lasts.
@@ -16,7 +17,7 @@ import struct
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.datafile import BRANCH, ELSEWHERE, LEAF, MAGIC, META_PAGE, NO_ROOT, NODE, PAGE, VERSION, Meta
@@ -35,8 +36,17 @@ class BadPage(Exception):
     """A page cannot be what LMDB wrote there. It may hide any number of records."""
 
 
-class UnknownFormat(Exception):
-    """The file is not in the format of LMDB 0.9."""
+class _Format(NamedTuple):
+    """What differs between the two formats that the `lmdb` package writes."""
+
+    version: int
+    header: struct.Struct
+    """The header of a page, with the fields of `PAGE`."""
+    base: int
+    """The place in a page from which its offsets count."""
+
+
+_FORMATS: Final = (_Format(VERSION, PAGE, 0), _Format(3, struct.Struct("<Q8xHHHH"), 24))
 
 
 class Scrub:
@@ -53,11 +63,12 @@ class Scrub:
         """The key at which the next step begins."""
         self._misses = 0
         self._fd = -1
+        self._format = _FORMATS[0]
         self._page_bytes = mmap.PAGESIZE
         self._pages = 2
 
     def step(self) -> list[bytes]:
-        """Check the next records, and return the keys of the damaged ones. Raises OSError and UnknownFormat."""
+        """Check the next records, and return the keys of the damaged ones. Raises OSError."""
         with ExitStack() as held:
             self._fd = _open_uncached(self._file)
             held.callback(os.close, self._fd)
@@ -75,10 +86,13 @@ class Scrub:
 
     def _meta(self, transaction: int) -> Meta | None:
         """Return the meta page of a transaction, unless a commit is replacing it."""
-        first = self._read_meta(0)
-        if first.magic != MAGIC and MAGIC.to_bytes(4, "little") in self._read(0, 32):  # behind a longer header
-            raise UnknownFormat
-        if first.magic != MAGIC or first.version != VERSION or first.page_bytes not in (1 << n for n in range(12, 17)):
+        for self._format in _FORMATS:
+            first = self._read_meta(0)
+            if (first.magic, first.version) == (MAGIC, self._format.version):
+                break
+        else:
+            return None
+        if first.page_bytes not in (1 << n for n in range(12, 17)):
             return None
         self._page_bytes = first.page_bytes
         if self._read_meta(1).magic != MAGIC:  # LMDB opens no file unless both are meta pages
@@ -87,8 +101,9 @@ class Scrub:
         return meta if meta == again and (meta.magic, meta.transaction) == (MAGIC, transaction) else None
 
     def _read_meta(self, number: int) -> Meta:
-        size_bytes = PAGE.size + META_PAGE.size
-        return Meta(*META_PAGE.unpack_from(self._read(number, size_bytes).ljust(size_bytes, b"\0"), PAGE.size))
+        at = self._format.header.size
+        size_bytes = at + META_PAGE.size
+        return Meta(*META_PAGE.unpack_from(self._read(number, size_bytes).ljust(size_bytes, b"\0"), at))
 
     def _check_free_list(self, meta: Meta) -> None:
         """Check that each entry is a count and that many pages, in falling order. A start refuses any other."""
@@ -122,7 +137,7 @@ class Scrub:
             return
         try:
             page = self._page(number, self._page_bytes, BRANCH | LEAF if depth else LEAF)
-            is_leaf, nodes = bool(PAGE.unpack_from(page)[2] & LEAF), _nodes(page, number)
+            is_leaf, nodes = bool(self._format.header.unpack_from(page)[2] & LEAF), _nodes(page, number, self._format)
             keys = [key for key, *_ in nodes[not is_leaf :]]  # the first key of a branch is unused
             if is_sorted and keys and (keys != sorted(set(keys)) or keys[0] < low or (high and keys[-1] >= high)):
                 raise BadPage(f"the keys of page {number} do not belong there")
@@ -138,8 +153,8 @@ class Scrub:
     def _value(self, page: bytes, at: int, size_bytes: int, flags: int) -> bytes:
         if not flags & ELSEWHERE:
             return page[at : at + size_bytes]
-        first = int.from_bytes(page[at : at + 8], "little")
-        return self._page(first, PAGE.size + size_bytes, _OVERFLOW)[PAGE.size :]
+        first, header_bytes = int.from_bytes(page[at : at + 8], "little"), self._format.header.size
+        return self._page(first, header_bytes + size_bytes, _OVERFLOW)[header_bytes:]
 
     def _page(self, number: int, size_bytes: int, kinds: int) -> bytes:
         """Return the bytes from the start of a page, which must have its own number and one of these kinds."""
@@ -147,7 +162,7 @@ class Scrub:
         data = self._read(number, size_bytes) if is_inside else b""
         if len(data) < size_bytes:
             raise BadPage(f"page {number} cannot be read")
-        its_number, _, flags, _, _ = PAGE.unpack_from(data)
+        its_number, _, flags, _, _ = self._format.header.unpack_from(data)
         if its_number != number or flags not in (kinds & BRANCH, kinds & LEAF, kinds & _OVERFLOW) or not flags:
             raise BadPage(f"page {number} has a wrong header")
         return data
@@ -168,17 +183,18 @@ class Scrub:
         self.bad_page = self.bad_page or str(error)
 
 
-def _nodes(page: bytes, number: int) -> list[tuple[bytes, int, int, int]]:
+def _nodes(page: bytes, number: int, format_: _Format) -> list[tuple[bytes, int, int, int]]:
     """Return (key, offset of the value, its size, flags) of each node. In a branch, the last two are a page number."""
-    *_, lower, upper = PAGE.unpack_from(page)
+    header, base = format_.header, format_.base
+    lower, upper = (base + offset for offset in header.unpack_from(page)[-2:])
     nodes = []
     with suppress(struct.error):
-        for (at,) in struct.iter_unpack("<H", page[PAGE.size : lower]):
+        for at in (base + offset for (offset,) in struct.iter_unpack("<H", page[header.size : lower])):
             low, high, flags, key_bytes = NODE.unpack_from(page, at)
             begin = at + NODE.size
             if at >= upper and begin + key_bytes <= len(page):
                 nodes.append((page[begin : begin + key_bytes], begin + key_bytes, low | high << 16, flags))
-    if not nodes or PAGE.size + 2 * len(nodes) != lower or min(at - len(key) for key, at, *_ in nodes) != upper + 8:
+    if not nodes or header.size + 2 * len(nodes) != lower or min(at - len(key) for key, at, *_ in nodes) != upper + 8:
         raise BadPage(f"the records of page {number} do not fit it")
     return nodes
 

@@ -41,7 +41,7 @@ _ALONE: Final = frozenset(
     {
         *(b"auth", b"hello", b"client setinfo", b"client setname", b"config resetstat"),
         *(arg + b"subscribe" for arg in (b"", b"un", b"p", b"pun", b"s", b"sun")),
-        *(b"client kill", b"slowlog reset", b"epaxos change"),
+        *(b"client kill", b"slowlog reset", b"epaxos change", b"epaxos scrub"),
         *(b"epaxos call", b"epaxos finishupgrade", b"epaxos resetstats", b"epaxos session", b"epaxos stale"),
         *(b"epaxos unordered", b"readonly", b"readwrite"),
     }

@@ -45,6 +45,9 @@ class Host:
     def finish_upgrade(self, without: object = ()) -> str:
         return self.before_upgrade
 
+    def scrub(self) -> int:
+        return 1
+
     def reset_stats(self) -> None:
         self.resets += 1
 

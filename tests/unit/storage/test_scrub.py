@@ -4,6 +4,7 @@ import os
 import random
 from contextlib import closing
 
+import lmdb
 import pytest
 
 from epaxos.storage import scrub as scrubbing
@@ -13,8 +14,15 @@ from epaxos.storage.wal_store import WalStore
 RECORDS = {b"key %04d" % n: b"<value %04d>" % n * (1000 if n % 100 == 0 else 3) for n in range(1000)}
 
 
+@pytest.fixture(params=[0, 1], ids=["LMDB 0.9", "LMDB 1.0"])
+def header_bytes(request, tmp_path):
+    """The size of a page's header, in an empty store of each format."""
+    lmdb.open(str(tmp_path), lib_version=request.param).close()
+    return 16 + 8 * request.param
+
+
 @pytest.fixture
-def store(tmp_path, monkeypatch):
+def store(tmp_path, monkeypatch, header_bytes):
     monkeypatch.setattr(scrubbing, "STEP_BYTES", 1 << 15)
     with closing(WalStore.open(tmp_path)) as first:
         first.write(WriteBatch(tuple(RECORDS.items()), (), 1))
@@ -65,16 +73,17 @@ def test_a_zeroed_page_is_reported_and_the_scrub_goes_on(store, tmp_path):
 
 
 @pytest.mark.parametrize("page", [0, 1])
-def test_a_damaged_meta_page_is_reported(store, tmp_path, page):
-    overwrite(tmp_path / "data.mdb", page * 4096 + 16, b"!")
+def test_a_damaged_meta_page_is_reported(store, tmp_path, header_bytes, page):
+    overwrite(tmp_path / "data.mdb", page * 4096 + header_bytes, b"!")
     assert "meta page" in scrubbed(store)[1]
 
 
-def test_a_flipped_bit_in_a_page_never_raises_and_never_hides_a_wrong_record(store, tmp_path):
+def test_a_flipped_bit_in_a_page_never_raises_and_never_hides_a_wrong_record(store, tmp_path, header_bytes):
     file, rng = tmp_path / "data.mdb", random.Random(2)
     data = file.read_bytes()
     page = data.index(b"<value 0301>") // 4096 * 4096
-    for at in [page + offset for offset in (*range(8), *range(10, 20), *rng.sample(range(3900, 4096), 12))]:
+    header = (*range(8), *range(header_bytes - 6, header_bytes + 4))
+    for at in [page + offset for offset in (*header, *rng.sample(range(3900, 4096), 12))]:
         overwrite(file, at, bytes([data[at] ^ 1 << rng.randrange(8)]))
         assert scrubbed(store) != ([], ""), at - page
         overwrite(file, at, data[at : at + 1])
