@@ -44,6 +44,9 @@ _WORD_STEPS: Final = 6
 _KEYS_A_STEP: Final = 4
 """How many keys a command on the whole state looks at in the time of a step."""
 
+_HIDDEN: Final = frozenset((b"memory", b"role", b"sentinel", b"slowlog"))
+"""Local commands that 0.4.0 lacks. A script can store the text of an error, so every release must give the same."""
+
 _WRITING: Final = frozenset((Op.EVAL, Op.EVALSHA))
 _PUBLISH: Final = int(Op.PUBLISH)
 _SCAN: Final = int(Op.SCAN)
@@ -178,7 +181,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     run.surcharge(2 * _CALL_STEPS, sum(map(len, args)))
     name = args[0].lower()
     spec = TABLE.get(name)
-    if spec is None or (spec.op and OPERATIONS[spec.op].since > host.version):
+    if spec is None or name in _HIDDEN or (spec.op and OPERATIONS[spec.op].since > host.version):
         return fault(b"ERR Unknown Redis command called from script")
     if not arity_fits(spec.arity, len(args)):
         return fault(b"ERR Wrong number of args calling Redis command from script")

@@ -16,7 +16,7 @@ from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Hash, Set
 from epaxos.kv.keyspace.stream import Stream as StreamValue
 from epaxos.kv.machine import PyKv
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.saved import stream_args
 from epaxos.kv.scripting import stored
 from epaxos.kv.scripting.calls import sha1
@@ -228,6 +228,18 @@ def test_a_script_calls_no_command_that_is_newer_than_its_batch(make: Any) -> No
     script = evaluated("return redis.pcall('getbit', KEYS[1], 0)", b"k")
     assert run(make(), script, version=2) == [b"-ERR Unknown Redis command called from script\r\n"]
     assert run(make(), script) == [b":0\r\n"]
+
+
+def test_a_script_knows_only_the_local_commands_of_0_4_0(make: Any) -> None:
+    """It can store the text of an error, so replicas of two releases would diverge."""
+    released = (
+        b"auth client command config discard echo epaxos eval eval_ro evalsha evalsha_ro exec hello info latency multi "
+        b"ping psubscribe pubsub punsubscribe quit readonly readwrite reset script select ssubscribe subscribe "
+        b"sunsubscribe time unsubscribe unwatch wait watch"
+    )
+    for name in {name for name, spec in TABLE.items() if spec.shape is Shape.LOCAL} - set(released.split()):
+        script = evaluated(f"return redis.pcall('{name.decode()}')")
+        assert run(make(), script) == [b"-ERR Unknown Redis command called from script\r\n"], name
 
 
 @pytest.mark.parametrize("payload", [b"", pack_args([b"x"]), pack_args([b"x", b"2", b"k"]), pack_args([b"x", b"-1"])])
