@@ -236,6 +236,39 @@ async def test_the_programs_of_the_page_count_once_though_a_reply_is_lost(
             assert (b"Error" in done.stderr) == (count == b"1"), "it tells of the lost reply, and of no other"
 
 
+_CONNECT = {
+    "ioredis": "const kv = new (require('ioredis'))(PORT), send = (...words) => kv.call(...words); LINE;",
+    "node-redis": "const kv = require('redis').createClient({ socket: { port: PORT } });"
+    "const send = (...words) => kv.sendCommand(words); LINE; await kv.connect();",
+}
+_RECONNECT = """
+kv.on("error", () => {});
+for (let round = 0; round < 2; round++) {
+  const counts = await Promise.all([1, 2, 3].map(() => send("INCR", "unordered")));
+  console.log(counts.sort().join(" "));
+  const ready = new Promise((resolve) => kv.once("ready", resolve));
+  await send("CLIENT", "KILL", "ID", String(await send("CLIENT", "ID")), "SKIPME", "no");
+  await ready;
+}
+await send("PING");
+process.exit();
+"""
+
+
+@needs_node
+@pytest.mark.parametrize("client", _CONNECT)
+async def test_the_line_that_gives_up_the_order_does_so_on_each_connection(
+    cluster: LocalCluster, repository: Path, client: str
+) -> None:
+    line = re.findall(rf"\| {client} \| `(.*)` \|", (repository / "docs" / "reference" / "ordering.md").read_text())[0]
+    line = line.replace(".catch(", ".then(console.log, ")
+    program = _CONNECT[client].replace("PORT", str(cluster.port("VA"))).replace("LINE", line) + _RECONNECT
+    await cluster.ask("VA", "DEL", "unordered")
+    with trio.fail_after(WITHIN_S):
+        done = await trio.run_process(["node", "-e", f"(async () => {{{program}}})()"], cwd=NODE, capture_stdout=True)
+    assert sorted(done.stdout.decode().splitlines()) == ["1 2 3", "4 5 6", "OK", "OK", "OK"]
+
+
 async def test_a_session_counts_once_though_a_reply_is_lost(cluster: LocalCluster, repository: Path) -> None:
     program = str(repository / "examples" / "redis_session.py")
     for count, marker in enumerate((b"OPEN", b"CALL"), 1):
