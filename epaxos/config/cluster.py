@@ -162,6 +162,8 @@ class Config:
     """An alias of `leader`, which takes precedence."""
     cluster_id: str = ""
     """The id of an existing cluster. With it a replica on an empty directory joins, and never founds a cluster."""
+    sentinel: bool = False
+    """True if the replicas answer as Redis Sentinels, and close connections to make clients fail over."""
     is_pinned: bool = field(default=False, repr=False)
     """True if a client uses only these replicas, and does not follow changes of the members. `only` sets it."""
     is_of_endpoints: bool = field(default=False, repr=False)
@@ -182,6 +184,8 @@ class Config:
             raise ConfigError(f"{self.n} [[replica]] tables: a cluster has 1 to {MAX_REPLICAS} replicas{beside}")
         if not self.is_of_endpoints:
             _check_replicas(self.replicas)
+        if self.sentinel and not is_partial:
+            _check_announced(self.replicas)
         object.__setattr__(self, "replicas", tuple(sorted(self.replicas, key=lambda each: each.read_replica)))
         _check_users(self.users, has_default=self.password is not None)
         if self.next_password is not None and self.password is None:
@@ -301,6 +305,14 @@ def _check_replicas(replicas: Sequence[ReplicaConfig]) -> None:
             raise BadValue(("replica", at, "http"), str(replica.http), "another address than for peers and clients")
 
 
+def _check_announced(replicas: Sequence[ReplicaConfig]) -> None:
+    """Check that clients can connect to the addresses that Sentinels give them."""
+    for at, replica in enumerate(replicas):
+        if not replica.client.port or replica.client.host in ("0.0.0.0", "::"):
+            allowed = "an address that clients can reach, with `sentinel = true`; `client_listen` is the one to bind"
+            raise BadValue(("replica", at, "client"), str(replica.client), allowed)
+
+
 def _check_user_name(name: str, path: KeyPath) -> None:
     if not _NAME.fullmatch(name):
         user, colon, _ = name.partition(":")  # other programs take `user:password`
@@ -361,7 +373,17 @@ class _Where:
         return self.source
 
 
-_TOP: Final = ("cluster", "cluster_id", "protocol", "secret", "password", "next_password", "replica", "user")
+_TOP: Final = (
+    "cluster",
+    "cluster_id",
+    "protocol",
+    "sentinel",
+    "secret",
+    "password",
+    "next_password",
+    "replica",
+    "user",
+)
 _PASSWORDS: Final = ("password", "next_password")
 _TABLES: Final = ("limits", "observe", "leader", "raft", "tls", "login")
 """The tables of single keys."""
@@ -374,6 +396,7 @@ def _build(document: Mapping[str, Any], base: Path) -> Config:
     _known(document, (), _TOP + _TABLES)
     values: dict[str, Any] = {"cluster": _string(_required(document, (), "cluster"), ("cluster",))}
     values |= {key: _string(document[key], (key,)) for key in ("cluster_id", "protocol") if key in document}
+    values["sentinel"] = _boolean(document.get("sentinel", False), ("sentinel",))
     if "secret" in document:
         secret = _secret(document["secret"], ("secret",), base).value
         values["secret"] = derive_secret(secret.decode(errors="surrogateescape"))
@@ -402,8 +425,7 @@ def _replica(table: Any, path: KeyPath, n: int) -> ReplicaConfig:
     listen = {
         key: _address(table[key], (*path, key)) for key in ("peer_listen", "client_listen", "http") if key in table
     }
-    if not isinstance(read_replica := table.get("read_replica", False), bool):
-        raise BadValue((*path, "read_replica"), read_replica, "true or false")
+    read_replica = _boolean(table.get("read_replica", False), (*path, "read_replica"))
     return ReplicaConfig(name=name, peer=peer, client=client, read_replica=read_replica, **listen)
 
 
@@ -503,6 +525,12 @@ def _required(table: Mapping[str, Any], path: KeyPath, key: str) -> Any:
 def _string(value: Any, path: KeyPath) -> str:
     if not isinstance(value, str):
         raise BadValue(path, value, "a string")
+    return value
+
+
+def _boolean(value: Any, path: KeyPath) -> bool:
+    if not isinstance(value, bool):
+        raise BadValue(path, value, "true or false")
     return value
 
 

@@ -51,6 +51,13 @@ _KEYS: Final = (
         "the protocol of a new cluster; `epaxos protocol` switches a running one",
     ),
     KeyDoc(
+        "sentinel",
+        "true or false",
+        "false",
+        "replicas answer as Redis Sentinels, with a site as the name of a master; they close the connections of "
+        "Redis clients to make them fail over and return",
+    ),
+    KeyDoc(
         "secret",
         _SECRET,
         "the name of the cluster",

@@ -76,6 +76,7 @@ class AdminPort:
         self._replica = Replica(driver)
         self._membership = driver.membership
         self._is_embedded = is_embedded
+        self._is_sentinel = driver.config.sentinel and not is_embedded
         self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
         self._is_object = isinstance(driver.machine, DescribedMachine)
         self._object: _Calls | None = getattr(driver.machine, "port", None) if self._is_object else None
@@ -110,6 +111,7 @@ class AdminPort:
 
     async def _converse(self, stream: trio.abc.Stream, replies: _Replies, address: str) -> None:
         user, received = self._users.anonymous, bytearray()
+        fails_over = self._is_sentinel  # as `context.Client.fails_over` at the gateway
         while True:
             with trio.fail_after(REQUEST_S):
                 while not (args := _take_command(received)):
@@ -123,10 +125,12 @@ class AdminPort:
                     received += data
                 if user is not None and (user := self._users.current(user)) is None:
                     return
+                fails_over = fails_over and not _is_report(args)
                 if args[0].upper() == b"AUTH" and len(args) > 1:
                     found = self._users.log_in(args[1] if len(args) > 2 else None, args[-1], address)
                     user, reply = found or user, admin.OK if found else b"-WRONGPASS invalid password\r\n"
                 elif not _is_report(args) and (reply := self._refusal(user)):
+                    reply = b"-LOADING " + reply[1:] if fails_over else reply
                     if args[0].upper() != b"PING":  # with TLS, released clients begin every connection with PING
                         await replies.add(reply * (1 + _count_commands(received)))
                         return

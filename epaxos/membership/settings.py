@@ -34,6 +34,7 @@ class SharedSettings:
         self._values = {
             "password": "none" if config.password is None else "set",
             "user": hashlib.sha256(rights).hexdigest()[:16],
+            "sentinel": str(config.sentinel).lower(),
             "tls.clients": "off" if config.tls is None else config.tls.clients,
             **{f"limits.{name}": str(getattr(config.limits, name)) for name in SHARED_LIMITS},
         }

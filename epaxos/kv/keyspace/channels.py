@@ -7,7 +7,7 @@ not know them, so no reply and no state may depend on them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol as Interface
 
 from epaxos.kv import replies
@@ -28,10 +28,12 @@ Executed = Callable[[int], None]
 class Message:
     """A message as subscribers get it. It is encoded once, however many they are."""
 
-    __slots__ = ("_encoded", "args")
+    __slots__ = ("_encoded", "args", "is_public")
 
-    def __init__(self, *args: bytes) -> None:
+    def __init__(self, *args: bytes, is_public: bool = False) -> None:
         self.args = args
+        self.is_public = is_public
+        """True if every user may hear it, whatever its prefixes."""
         self._encoded: dict[int, bytes] = {}
 
     def encoded(self, dialect: int) -> bytes:
@@ -57,6 +59,8 @@ class Channels:
         """Key of a channel -> its listeners, in the order in which they began."""
         self._patterns: dict[bytes, tuple[Callable[[bytes], bool], dict[Listener, None]]] = {}
         self._expected: dict[bytes, Executed] = {}
+        self._reserved: frozenset[bytes] = frozenset()
+        """The keys of the channels on which only this replica publishes."""
         self.followed: dict[bytes, None] = {}
         """The channels and patterns with listeners to changes of keys. It stays the same object."""
 
@@ -113,6 +117,14 @@ class Channels:
         """Return the number of different patterns that have listeners."""
         return len(self._patterns)
 
+    def reserve(self, names: Iterable[bytes]) -> None:
+        """From now on, drop what clients and scripts publish on these channels, at whichever replica they do."""
+        self._reserved = frozenset(CHANNEL + name for name in names)
+
+    def announce(self, name: bytes, text: bytes) -> None:
+        """Hand a message of this replica to the listeners of a reserved channel."""
+        self._hand_out(CHANNEL + name, text, is_public=True)
+
     # -- for the machine
 
     def executed(self, token: bytes, reached: int = 0) -> None:
@@ -123,13 +135,13 @@ class Channels:
 
     def publish(self, key: bytes, text: bytes, token: bytes = b"") -> None:
         """Hand a message to the listeners of the channel with this key, then to those of matching patterns."""
-        self.executed(token, self._hand_out(key, text))
+        self.executed(token, 0 if key in self._reserved else self._hand_out(key, text))
 
     def notify(self, name: bytes, text: bytes) -> None:
         """Hand a message about a key to those who listen to such."""
         self._hand_out(CHANNEL + name, text, NOTIFICATION)
 
-    def _hand_out(self, key: bytes, text: bytes, beginning: bytes = b"") -> int:
+    def _hand_out(self, key: bytes, text: bytes, beginning: bytes = b"", *, is_public: bool = False) -> int:
         """Return how many subscriptions a message has reached. Patterns get it if they have this beginning."""
         reached = 0
         listeners = self._listeners.get(key)
@@ -138,13 +150,13 @@ class Channels:
             if key.startswith(SHARD):
                 message = Message(b"smessage", key[len(SHARD) :], text)
             else:
-                message = Message(b"message", key[len(CHANNEL) :], text)
+                message = Message(b"message", key[len(CHANNEL) :], text, is_public=is_public)
             for listener in tuple(listeners):
                 listener.on_message(message)
         for pattern, matching in tuple(self._matching(key)) if self._patterns else ():
             if not pattern.startswith(beginning):
                 continue
-            message = Message(b"pmessage", pattern, key[len(CHANNEL) :], text)
+            message = Message(b"pmessage", pattern, key[len(CHANNEL) :], text, is_public=is_public)
             reached += len(matching)
             for listener in tuple(matching):
                 listener.on_message(message)

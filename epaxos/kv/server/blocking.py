@@ -101,9 +101,9 @@ class Waiting(Pending):
         self.found = b""
         """The reply, if it has elements that were taken out."""
 
-    def failed(self, error: Rejected | Unknown) -> None:
-        """Take note that its attempt has failed. That error becomes its reply."""
-        self._connection.failed(error, 1)
+    def failed(self, error: Rejected | Unknown) -> bytes:
+        """Take note that its attempt has failed. Return the error that becomes its reply."""
+        return self._connection.failed(error, 1)
 
     def leave(self, dispatcher: Canceller) -> None:
         """See `Pending.leave`. An element that was not sent is pushed back."""
@@ -145,9 +145,8 @@ class Attempt:
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        if self.owner is not None:
-            self.owner.failed(error)
-        self._blocked_clients.attempted(self, replies.failure(error))
+        reply = replies.failure(error) if self.owner is None else self.owner.failed(error)
+        self._blocked_clients.attempted(self, reply)
 
 
 class _Return:

@@ -15,6 +15,7 @@ from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.embedding.admin_port import AdminPort
 from epaxos.kv.server.gateway import Gateway
+from epaxos.kv.server.sites import Sites
 from epaxos.net.tcp import Eager
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
@@ -33,6 +34,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
         port=addresses[0][1],
         log=driver.log,
         carry=replica.dispatcher.carry,
+        sites=Sites(membership, driver.readiness) if driver.config.sentinel else None,
     )
     driver.findings.clients = gateway.clients
     driver.memory.clients = gateway

@@ -15,8 +15,8 @@ class Outlet(Interface):
     def replied(self, pending: Pending, commands: int, size: int) -> None:
         """Take note that `pending` has the replies to this many more commands."""
 
-    def failed(self, error: Rejected | Unknown, commands: int) -> None:
-        """Take note that this many commands have an error in the place of a result."""
+    def failed(self, error: Rejected | Unknown, commands: int, *, in_session: bool = False) -> bytes:
+        """Take note that this many commands have an error in the place of a result. Return their replies."""
 
     def strayed(self) -> None:
         """Take note that a command may take effect after all replies are sent."""
@@ -56,8 +56,7 @@ class Pending:
         """See `submission.Waiter`."""
         if isinstance(error, Unknown):
             self._connection.strayed()
-        self._connection.failed(error, count)
-        self.settle(first, count, replies.failure(error) * count)
+        self.settle(first, count, self._connection.failed(error, count))
 
     def settle(self, first: int, count: int, data: bytes) -> None:
         """Take the replies to these commands."""

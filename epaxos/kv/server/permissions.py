@@ -32,12 +32,13 @@ _SUBCOMMANDS: Final = {
     b"pubsub": b"channels numpat numsub shardchannels shardnumsub",
     b"script": b"exists kill load",
     b"slowlog": b"",
+    b"sentinel": b"get-master-addr-by-name master masters replicas sentinels slaves",
     b"xgroup": b"",
     b"xinfo": b"",
 }
 _FOR_ALL: Final = frozenset(
     (
-        *b"auth hello reset quit ping echo select readonly readwrite command info time wait epaxos".split(),
+        *b"auth hello reset quit ping echo select readonly readwrite command info role time wait epaxos".split(),
         *b"multi exec discard watch unwatch eval evalsha eval_ro evalsha_ro".split(),
         *b"subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe".split(),
         *(b"%b %b" % (name, arg) for name, args in _SUBCOMMANDS.items() for arg in (b"help", *args.split())),

@@ -75,8 +75,7 @@ class Call(Pending):
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
-        self._connection.failed(error, count)
-        self.settle(first, count, replies.failure(error, in_session=True) * count)
+        self.settle(first, count, self._connection.failed(error, count, in_session=True))
 
 
 def is_of_sessions(item: Local) -> bool:

@@ -29,6 +29,7 @@ from epaxos.kv.keyspace.glob import Glob, matching
 from epaxos.kv.keyspace.refusal import Refusal
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.items import Local, Packed, ParseLimits, Refused
+from epaxos.kv.server import sentinel
 from epaxos.kv.server.context import Answer, Client, Context
 from epaxos.kv.server.pending import Outlet, Pending
 from epaxos.kv.server.permissions import may_hear
@@ -109,7 +110,7 @@ class Subscription(Pending):
     def on_message(self, message: Message) -> None:
         """See `channels.Listener`."""
         client = self._owner.client
-        if client.is_free or may_hear(client.user, *message.args[-2:]):
+        if client.is_free or message.is_public or may_hear(client.user, *message.args[-2:]):
             self._owner.output.push(message.encoded(client.dialect), self)
 
 
@@ -173,7 +174,8 @@ class Subscriptions:
         if name == b"reset":
             self.end()
         elif name in _BEGINS:
-            return self._subscribe(_BEGINS[name], item.args[1:])
+            is_local = sentinel.is_subscription(self.client, item.args)
+            return self._subscribe(_BEGINS[name], item.args[1:], is_local=is_local)
         elif name in _ENDS:
             return Refused(b"".join(self._unsubscribe(_ENDS[name], item.args[1:])))
         return item
@@ -208,7 +210,7 @@ class Subscriptions:
             else:
                 yield pack_commands(self.secret, commands), Pending(self.output, len(commands), dialect)
 
-    def _subscribe(self, kind: bytes, names: Sequence[bytes]) -> Refused | Ordered:
+    def _subscribe(self, kind: bytes, names: Sequence[bytes], *, is_local: bool) -> Refused | Ordered:
         of = self._of.setdefault(kind, {})
         fresh = [name for name in dict.fromkeys(names) if name not in of]
         most = MAX_PATTERNS if kind == _PATTERNS else MAX_CHANNELS
@@ -229,6 +231,10 @@ class Subscriptions:
         for name in names:
             of.setdefault(name, subscription)
             text.append(self._confirmation(kind + b"subscribe", kind, name))
+        if is_local:
+            subscription.drop()
+            subscription.executed(0)
+            return Refused(b"".join(text))
         return [(subscription.packed(b"".join(text)), subscription)]
 
     def _unsubscribe(self, kind: bytes, names: Sequence[bytes]) -> Iterator[bytes]:
