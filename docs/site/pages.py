@@ -33,6 +33,8 @@ MOVED: Final = {
 }
 """Pages whose path in the site is not their path in `docs/`. MkDocs wants the name `index.md` for the page of a tab."""
 
+_SEARCH_WEIGHTS: Final = {"Guide": 3, "Internals": 0.3}
+"""Without these, a search for "fencing" finds two decisions before the page about locks."""
 _MERMAID: Final = "assets/javascripts/mermaid.min.js"
 _LINK: Final = re.compile(r"(?<=\]\()[^)\s:#]+(?=(?:#[^)\s]*)?\))")
 """The path in a link to another file of the repository."""
@@ -102,6 +104,8 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
         target = _uri((_source(page.file).parent / link[0]).resolve())
         return posixpath.relpath(target, posixpath.dirname(page.file.src_uri) or ".")
 
+    tab = page.ancestors[-1].title if page.ancestors else ""
+    page.meta["search"] = {"boost": _SEARCH_WEIGHTS.get(tab, 1)}
     return _indented(_LINK.sub(moved, markdown).replace("```console varies", "```console"))
 
 
