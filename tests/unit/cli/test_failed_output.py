@@ -6,6 +6,9 @@ import sys
 
 import pytest
 
+from epaxos.cli.backup import _reporting
+from epaxos.terminal.console import echo
+
 PROGRAM = """
 import sys, click
 from epaxos.errors import Rejected, Unknown
@@ -51,3 +54,11 @@ def test_a_closed_pipe_is_an_unknown_outcome_without_a_message():
 @pytest.mark.parametrize(("outcome", "code"), [("applied", 3), ("unknown", 3), ("rejected", 1)])
 def test_an_error_keeps_its_exit_code_if_it_cannot_be_printed(full, outcome, code):
     assert run(outcome, stdout=full, stderr=full).returncode == code
+
+
+def test_a_backup_succeeds_without_its_report_and_says_why(capsys, monkeypatch):
+    with open("/dev/full", "w") as full, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", full)
+        with _reporting(to_stderr=False):
+            echo("the report")
+    assert capsys.readouterr().err.endswith("its report is not: [Errno 28] No space left on device\n")
