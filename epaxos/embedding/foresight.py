@@ -6,10 +6,11 @@ import abc
 import functools
 import typing
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from epaxos.embedding.annotations import Forms, attribute_hints, hints_of
-from epaxos.embedding.encoding.forms import BUILT_IN, SCALARS
+from epaxos.embedding.encoding.forms import BUILT_IN, SCALARS, is_model
 from epaxos.embedding.method import Method
 from epaxos.embedding.replicated import options_of
 from epaxos.embedding.schema import Schema
@@ -26,10 +27,19 @@ def _classes(hints: Mapping[str, Any], forms: Forms, follows: Callable[[str], bo
             seen.add(kind)
             yield place, kind
             left += [(place, each) for each in forms if kind.__module__ != "builtins" and kind in each.__mro__]
-            inner, form = hints_of(kind), forms.get(kind)
-            fields = {f"{form.name}.{each.name}": inner.get(each.attribute) for each in form.fields} if form else {}
-            left += [each for each in fields.items() if follows(each[0])]
-            left += [(place, each) for each in inner.values() if issubclass(kind, dict)]  # a TypedDict
+            with suppress(Exception):  # the program may never have evaluated these annotations
+                left.extend(each for each in _hints_within(kind, forms) if kind not in forms or follows(each[0]))
+
+
+def _hints_within(kind: Any, forms: Forms) -> Iterator[tuple[str, Any]]:
+    """Yield the place and the hint of each field, private attribute, or key of a TypedDict."""
+    if (form := forms.get(kind)) and form.fields:
+        hints = hints_of(kind)
+        yield from ((f"{form.name}.{each.name}", hints.get(each.attribute)) for each in form.fields)
+        for name in kind.__private_attributes__ if is_model(kind) else ():
+            yield f"{form.name}.{name}", typing.get_type_hints(kind).get(name)
+    elif hasattr(kind, "__total__"):
+        yield from ((kind.__name__, each) for each in hints_of(kind).values())
 
 
 def _describes_others(kind: Any) -> bool:
@@ -47,7 +57,7 @@ def unsaveable(schema: Schema) -> str:
         for name, hint in attribute_hints(cls).items()
         if name in names - options_of(cls).transient
     }
-    known = (*SCALARS, list, *schema.codec.forms, *schema.attributes)
+    known: tuple[Any, ...] = (*SCALARS, list, *schema.codec.forms, *schema.attributes)
     for place, kind in _classes(hints, schema.codec.forms, bool):
         if not _describes_others(kind) and not any(kind in each.__mro__ for each in known):
             return f"{place} may hold a {kind.__name__}, which no snapshot can have: {advice_for(kind)}"

@@ -206,6 +206,11 @@ def test_an_annotation_that_no_snapshot_could_hold_is_found(release, head, hint,
     assert f" may hold a {kind}, " in why if kind else not why
 
 
+def test_the_annotation_of_a_private_attribute_counts_too(release):
+    module = release(MODEL, "_rule: re.Pattern | None = None")
+    assert "Thing._rule may hold a Pattern" in unsaveable(schema_of(module.Office))
+
+
 def test_a_voter_without_addresses_is_known_to_lack_them(release):
     new = release(DATACLASS, FEATURES[DATACLASS]["host"])
     schema = schema_of(new.Office)
