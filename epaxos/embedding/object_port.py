@@ -13,7 +13,7 @@ import trio
 
 from epaxos.config.security import UserConfig
 from epaxos.embedding.caller import Caller, NoEffect
-from epaxos.embedding.foresight import unreadable
+from epaxos.embedding.encoding.foresight import unreadable
 from epaxos.embedding.signatures import difference
 from epaxos.embedding.values import VALUES_SINCE, UnknownType
 from epaxos.errors import Refused, Rejected, Unknown

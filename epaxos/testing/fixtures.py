@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from epaxos.config import Config
-from epaxos.embedding.foresight import unsaveable
+from epaxos.embedding.encoding.foresight import unsaveable
 from epaxos.embedding.proxy import replicate
 from epaxos.embedding.replicated import Replicated
 from epaxos.embedding.schema import schema_of

@@ -100,7 +100,7 @@ run.params += [each for each in replica.params if each.name not in _NOT_SHARED]
 
 def _imported(target: str) -> Any:
     """Return the class of `MODULE:CLASS`. An error in the module's own code keeps its traceback."""
-    from epaxos.embedding.foresight import unsaveable
+    from epaxos.embedding.encoding.foresight import unsaveable
     from epaxos.embedding.schema import schema_of
 
     module, _, path = target.partition(":")

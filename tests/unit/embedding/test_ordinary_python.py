@@ -12,7 +12,7 @@ import pytest
 import epaxos
 from epaxos.embedding.commands import array_of
 from epaxos.embedding.encoding.encoder import PyEncoder
-from epaxos.embedding.foresight import readable, unreadable, unsaveable
+from epaxos.embedding.encoding.foresight import readable, unreadable, unsaveable
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.outcomes import raised, result_of
 from epaxos.embedding.schema import schema_of
