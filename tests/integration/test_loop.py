@@ -318,3 +318,30 @@ async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(mo
         loop.wake()
         await done.wait()
     assert asked == ["1c", "1a", "2c", "2b"]
+
+
+class Dozing(Echo):
+    """Needs no further input until its time, unless it is told to `stay`."""
+
+    def received(self, data: bytes) -> None:
+        super().received(data)
+        if data != b"stay":
+            self.carrier.doze()
+
+
+async def test_a_dozing_connection_is_read_only_when_its_time_comes():
+    async with pair() as (near, far), pair() as (other, others_far), running() as (loop, nursery):
+        loop.may_doze, dozing = True, Dozing()
+        nursery.start_soon(loop.carry, far, dozing)
+        nursery.start_soon(loop.carry, others_far, Echo())
+
+        async def echoed(stream, data):
+            await stream.send_all(data)
+            return await stream.receive_some() == data
+
+        assert await echoed(near, b"first")
+        await near.send_all(b"stay")
+        assert await echoed(other, b"later") and dozing.heard == b"first"
+        loop.read_dozing()
+        assert dozing.heard == b"firststay" and await echoed(other, b"a step")
+        assert await near.receive_some() == b"stay" and await echoed(near, b"watched again")
