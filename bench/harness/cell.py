@@ -19,7 +19,7 @@ import trio
 from epaxos.bench.harness import processors, sites
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.sites import Measured, SiteResult
-from epaxos.bench.load import open_loop, schedule as load
+from epaxos.bench.load import open_loop, pipelined, schedule as load
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
 from epaxos.errors import EpaxosError
@@ -144,6 +144,7 @@ async def measure(
             await cluster.ask(site, "EPAXOS", "RESETSTATS")
             before[site] = await cluster.status(site)
 
+    progress("drawing the commands")
     loaded = await run_schedule(cluster, load_.schedule(matrix.sites), load_.shape(), progress, warmed=reset)
     statuses = {site: await cluster.status(site) for site in matrix.sites}
     if is_clean and await _leader(cluster, matrix) != leader:
@@ -239,6 +240,10 @@ async def run_schedule(
     """Send the commands of all sites, and call `warmed` at time 0. Raises ClusterError if a server ends."""
     tallies = {site: Tally() for site in plans}
     places = [open_loop.Site(partial(target.socket_to, site), plans[site], tallies[site], dialect) for site in plans]
+    generator = None
+    if dialect is open_loop.Resp and pipelined.suits(shape):
+        progress("encoding the commands")
+        generator = pipelined.Pipelines(places, shape).run
     start_s = trio.current_time() + _START_IN_S + lead_us(plans) / 1e6
 
     def checked(text: str) -> None:
@@ -249,7 +254,7 @@ async def run_schedule(
         return [processors.used_s([target.pid(site)]) or 0.0 for site in plans]
 
     async with bare_nursery() as nursery:
-        nursery.start_soon(send, places, shape, start_s, checked)
+        nursery.start_soon(send, places, shape, start_s, checked, generator)
         await trio.sleep_until(start_s)
         spent, before_s = processors.spent(), used_s()
         await warmed()
@@ -260,18 +265,25 @@ async def run_schedule(
     return Loaded(tallies, busy_share, replica_share)
 
 
-async def send(places: Sequence[open_loop.Site], shape: load.Shape, start_s: float, progress: Progress) -> None:
-    """Run an open loop, and show its progress."""
+async def send(
+    places: Sequence[open_loop.Site],
+    shape: load.Shape,
+    start_s: float,
+    progress: Progress,
+    generator: open_loop.Generator | None = None,
+) -> None:
+    """Run an open loop, and show its progress. Pipelines count their commands only at the end."""
 
     async def show() -> None:
         while True:
             answered, failed = (sum(getattr(each.tally, name) for each in places) for name in ("answered", "failed"))
             done_s = min(trio.current_time() - start_s, shape.duration_s)
-            text = f"load: {done_s:.0f} of {shape.duration_s:g} s, {answered} commands answered, {failed} failed"
+            text = f"load: {done_s:.0f} of {shape.duration_s:g} s"
+            text += f", {answered} commands answered, {failed} failed" * (generator is None)
             progress(text if done_s >= 0 else f"warming up for {-done_s:.0f} s")
             await trio.sleep(_POLL_S)
 
     async with bare_nursery() as nursery:
         nursery.start_soon(show)
-        await open_loop.run(places, shape, start_s=start_s)
+        await open_loop.run(places, shape, start_s=start_s, generator=generator)
         nursery.cancel_scope.cancel()

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from statistics import stdev
 from typing import TYPE_CHECKING, Final
 
+from epaxos.bench.load.schedule import NOT_APPLIED, OUTCOME_UNKNOWN
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -95,6 +97,17 @@ class Tally:
         (self.hot_due_us if hot else self.cold_due_us).append(due_us)
         (self.hot_us if hot else self.cold_us).append(took_us)
         (self.hot_reads if hot else self.cold_reads).append(is_read)
+
+    def fail(self, error: str) -> None:
+        """Count a command by the error that was its reply."""
+        code = error.partition(" ")[0]
+        if code in NOT_APPLIED:
+            self.rejected += 1
+        elif code == OUTCOME_UNKNOWN:
+            self.unknown += 1
+        else:
+            self.other += 1
+        self.because(error)
 
     def samples(self) -> list[Sample]:
         """Return the answered commands."""

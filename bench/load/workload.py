@@ -129,7 +129,8 @@ class CellLoad:
                     client.sort(key=lambda each: each.at_us)
         if self.latest:
             self._read_latest(plans)
-        self._fill(plans, until_us=-warmup_us)
+        if self.read_share or self.read_first:
+            self._fill(plans, until_us=-warmup_us)
         return plans
 
     def _read_latest(self, plans: Schedule) -> None:

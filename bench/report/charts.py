@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import cycle, zip_longest
+from itertools import compress, cycle, zip_longest
 from typing import Any, Final, Literal, NamedTuple
 
 HOW: Final = "Charts need the extra `bench`. To get them: pip install matplotlib"
@@ -46,6 +46,8 @@ class Series(NamedTuple):
     """The ends of the confidence interval of each point."""
     doubts: Sequence[bool] = ()
     """True for each point of a run that was saturated or lost commands. Such a point is not drawn."""
+    hollow: Sequence[bool] = ()
+    """True for each point at which the CPUs were saturated, in a chart that is about that limit."""
 
     def rows(self) -> list[tuple[Any, float, tuple[float, float] | None, bool]]:
         """Return (x, y, interval, doubt) of the points that have a value."""
@@ -80,6 +82,8 @@ class Chart:
     bands: Sequence[Band] = ()
     marks: Series | None = None
     """A line across each group of bars."""
+    is_logarithmic: bool = False
+    """True for a horizontal axis with equal factors, and not equal steps."""
 
     @property
     def slug(self) -> str:
@@ -117,10 +121,10 @@ def drawn(chart: Chart, kind: str, *, transparent: bool = False, inches: float =
         {"bars": _bars}.get(chart.style, _lines)(axes, chart)
         figure.suptitle(textwrap.fill(chart.title, 56), fontsize=11, fontweight="bold")
         doubted = any(any(each.doubts) for each in chart.series)
-        axes.set_title(
-            textwrap.fill(chart.method, 70) + "\nRuns that were saturated or lost commands are left out" * doubted,
-            fontsize=9,
-        )
+        notes = ["Runs that were saturated or lost commands are left out"] * doubted
+        if any(any(each.hollow) for each in chart.series):
+            notes = ["Hollow: the machine's CPUs are the limit" + ". Runs that failed are left out" * doubted]
+        axes.set_title("\n".join([textwrap.fill(chart.method, 70), *notes]), fontsize=9)
         axes.set(xlabel=chart.x, ylabel=chart.y, ylim=(0, 1.06 * axes.get_ylim()[1]))
         axes.grid(axis="y", alpha=0.3)
         if axes.get_legend_handles_labels()[0]:
@@ -146,8 +150,14 @@ def _lines(axes: Any, chart: Chart) -> None:
         xs, ys, below, above = zip(*rows, strict=True)
         shape = marker * (chart.style == "points")
         axes.plot(xs, ys, dashes, color=colour, marker=shape, markersize=4, label=each.name)
+        for x, y in compress(each.points, each.hollow):
+            axes.plot(x, y, color=colour, marker=shape, markersize=6, markerfacecolor="white", zorder=3)
         if any(below + above):
             axes.errorbar(xs, ys, (below, above), fmt="none", color=colour, capsize=2)
+    if chart.is_logarithmic:
+        axes.set_xscale("log")
+        axes.xaxis.set_major_formatter("{x:,.0f}")
+        axes.xaxis.set_minor_formatter("")
     for band in chart.bands:
         axes.axvspan(band.left, band.right, color="grey", alpha=0.15, linewidth=0)
         axes.text(band.left, 0.99, f" {band.name}", transform=axes.get_xaxis_transform(), va="top", fontsize=8)

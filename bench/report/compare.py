@@ -11,13 +11,26 @@ from operator import itemgetter
 from typing import Any, Final
 
 from epaxos.bench.report.charts import Chart, Series
-from epaxos.bench.report.findings import COSTS, FIGURES, LEGEND, Findings, doubts, ends, real_or_virtual, verdict
+from epaxos.bench.report.findings import (
+    COSTS,
+    FIGURES,
+    LEGEND,
+    Findings,
+    doubts,
+    ends,
+    flaws,
+    real_or_virtual,
+    saturation,
+    verdict,
+)
 from epaxos.bench.report.page import folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
 from epaxos.terminal.tables import ms
 
 _DETAILED_MAX: Final = 3
 """With more loads than this, only the first has charts of its own."""
+_LOGARITHMIC_FROM: Final = 30
+"""The ratio of the highest offered load to the lowest, from which on their axis is logarithmic."""
 
 
 def section(result: Result) -> Iterator[str | Chart]:
@@ -102,7 +115,8 @@ def curves(found: Findings) -> Iterator[Chart]:
         yield from _along(Chart("workload", at, "workload", "ms", (), "bars"), skewed, itemgetter("keys"))
     for keys, setting in product(workloads, settings):
         frame = Chart("offered load", method(keys, settings[setting]), "commands/s at all sites", "ms", ())
-        yield from _along(frame, having(keys=keys, setting=setting), itemgetter("offered_per_s"))
+        frame = replace(frame, is_logarithmic=found.rates[-1] >= _LOGARITHMIC_FROM * found.rates[0])
+        yield from _along(frame, having(keys=keys, setting=setting), itemgetter("offered_per_s"), hidden=flaws)
     for keys, rate in product(workloads, found.rates):
         varied = "links" if len(found.networks) > 1 else "disk"
         frame = Chart(varied, method(keys, f"{rate:,.0f}/s"), varied, "ms", (), "bars")
@@ -110,7 +124,9 @@ def curves(found: Findings) -> Iterator[Chart]:
         yield from _along(frame, cells, lambda cell: textwrap.fill(settings[cell["setting"]], 14))
 
 
-def _along(frame: Chart, cells: list[Result], x: Callable[[Result], Any]) -> Iterator[Chart]:
+def _along(
+    frame: Chart, cells: list[Result], x: Callable[[Result], Any], hidden: Callable[[Result], list[str]] = doubts
+) -> Iterator[Chart]:
     for kind, name in product(("writes", "reads"), FIGURES):
         having = [cell for cell in cells if kind in cell["kinds"]]
         series = []
@@ -119,7 +135,8 @@ def _along(frame: Chart, cells: list[Result], x: Callable[[Result], Any]) -> Ite
             points = [(x(cell), in_ms(cell["kinds"][kind][name])) for cell in own]
             ends_us = [ends(cell["kinds"][kind], name) for cell in own]
             intervals = [None if us is None else (us[0] / 1000, us[1] / 1000) for us in ends_us]
-            series.append(Series(label, points, intervals, [bool(doubts(cell)) for cell in own]))
+            hollow = [bool(saturation(cell)) and not hidden(cell) for cell in own]
+            series.append(Series(label, points, intervals, [bool(hidden(cell)) for cell in own], hollow))
         if len({point[0] for each in series for point in each.shown()}) > 1:
             yield replace(frame, title=f"{name} of {kind} by {frame.title}", series=series)
 

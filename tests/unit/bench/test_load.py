@@ -20,6 +20,7 @@ import trio.testing
 from hypothesis import given, strategies as st
 
 from epaxos.bench.load.open_loop import OpenLoop, Site, run
+from epaxos.bench.load.pipelined import Pipelines
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.bench.load.schedule import Shape, draw
 from epaxos.bench.load.tally import REASONS_MAX, Tally, percentile, rank
@@ -68,7 +69,7 @@ class Server:
         self.now_s = max(self.now_s, min(until_s, next_s))
         while self.replies and self.replies[0][0] <= self.now_s:
             _, _, theirs, reply = heappop(self.replies)
-            if reply is None:
+            if reply is None and theirs in self.theirs:
                 self.hang_up(theirs)
             elif theirs in self.theirs:
                 theirs.send(reply)
@@ -91,10 +92,13 @@ class Server:
         theirs.close()
 
 
-def measure(given: Shape, answer, *, stop_s: float = inf) -> tuple[Tally, Server]:
+def measure(given: Shape, answer, *, stop_s: float = inf, is_pipelined: bool = False) -> tuple[Tally, Server]:
     tally, server = Tally(), Server(answer)
     site = Site(server.connect, draw(given, "CA", "1"), tally)
-    OpenLoop([site], given, server, BEGINS_S).run(lambda: server.now_s >= stop_s)
+    if is_pipelined:
+        Pipelines([site], given).run(server, BEGINS_S, lambda: server.now_s >= stop_s)
+    else:
+        OpenLoop([site], given, server, BEGINS_S).run(lambda: server.now_s >= stop_s)
     for theirs in list(server.theirs):
         server.hang_up(theirs)
     assert not server.mine, "no connection is left"
@@ -268,6 +272,36 @@ def test_when_it_is_stopped_every_command_is_still_settled_once() -> None:
     assert 0 < tally.answered < 100
     assert tally.unknown + tally.answered == len(server.seen)
     assert tally.settled == 100
+
+
+def test_pipelines_are_unordered_and_time_each_command_from_its_intended_time() -> None:
+    tally, server = measure(shape(clients=3, rate_per_s=500), after(0.1), is_pipelined=True)
+    assert server.connections == 3 and [command for _, command in server.seen[:3]] == [[b"EPAXOS", b"UNORDERED"]] * 3
+    assert (tally.answered, tally.failed) == (1500, 0)
+    assert min(tally.cold_us) >= 100_000 and max(tally.cold_us) <= 101_001
+    assert sorted(tally.cold_us)[750] > 100_300, "the wait for the next write counts"
+
+
+def test_a_stall_is_charged_to_every_pipelined_command() -> None:
+    given = shape(rate_per_s=200)
+    tally, _ = measure(given, lambda now_s: (max(now_s, BEGINS_S + 1), b"+OK\r\n"), is_pipelined=True)
+    waits_us = [SECOND_US - each.at_us for each in draw(given, "CA", "1")[0]]
+    assert list(tally.cold_us) == pytest.approx(waits_us, abs=1_001)
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "reply", "outcome"),
+    [(0.1, b"-NOQUORUM no\r\n", "rejected"), (0.1, b"-ERR no\r\n", "other"), (99, b"+OK\r\n", "unknown")],
+)
+def test_every_pipelined_command_that_fails_is_counted_once(delay_s: float, reply: bytes, outcome: str) -> None:
+    tally, _ = measure(shape(rate_per_s=200), after(delay_s, reply), is_pipelined=True)
+    assert getattr(tally, outcome) == tally.settled == 200
+
+
+def test_the_commands_behind_a_lost_pipeline_are_not_sent() -> None:
+    given = shape(rate_per_s=200)
+    tally, server = measure(given, lambda now_s: (max(now_s, BEGINS_S + 0.5), None), is_pipelined=True)
+    assert 0 < len(server.seen) - 1 <= tally.unknown < 200 == tally.unknown + tally.unsent
 
 
 @pytest.mark.trio
