@@ -179,11 +179,12 @@ class TlsStream(trio.abc.Stream):
         rest, self.unread = rest + self.unread, b""
         if self.cipher is None:
             return await carry(self.under, endpoint, rest)
-        self._endpoint = _Encrypted(self.cipher, endpoint, rest)
+        encrypted = self._endpoint = _Encrypted(self.cipher, endpoint, rest)
         try:
-            return await carry(self.under, self._endpoint)
+            return await carry(self.under, encrypted)
         finally:
             self._endpoint = None
+            encrypted.carrier = Endpoint.carrier  # their cycle would keep the cipher's buffers until a collection
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self.open()

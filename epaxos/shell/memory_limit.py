@@ -50,6 +50,9 @@ class Clients(Interface):
     def held_bytes(self) -> int:
         """Return the size of their buffers and of their cached scripts."""
 
+    def closing_bytes(self) -> int:
+        """Return the memory of closed connections that is free as soon as their tasks have run."""
+
     def drop_scripts(self, keep_bytes: int) -> bool:
         """Drop cached scripts, until the others take at most `keep_bytes`. Return False if none had to go."""
 
@@ -128,6 +131,7 @@ class MemoryLimit:
                 with suppress(OSError):
                     self._take(sizes := heap.sizes())
                     self._survey(sizes)
+                    self._freed_bytes += self.clients.closing_bytes()
         self._clients_bytes = self.clients.held_bytes()
 
     def _survey(self, sizes: heap.Sizes) -> None:

@@ -10,6 +10,7 @@ import trio
 from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
 
 from epaxos.config.limits import LimitsConfig
+from epaxos.kv.server.context import CONNECTION_BYTES
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import carry
 from epaxos.net.loop import Loop
@@ -87,7 +88,7 @@ async def test_the_list_shows_what_a_client_holds(nursery: trio.Nursery) -> None
     await wait_all_tasks_blocked()
     row = dict(field.split(b"=") for field in (await site.ask("CLIENT LIST ID 1")).split()[1:])
     assert (row[b"qbuf"], row[b"omem"]) == (b"14", b"0")
-    assert int(row[b"tot-mem"]) - 14 == int(row[b"multi-mem"]) > 5_000
+    assert int(row[b"tot-mem"]) - 14 - CONNECTION_BYTES == int(row[b"multi-mem"]) > 5_000
 
 
 async def test_kill_closes_the_connections_that_match_all_filters(nursery: trio.Nursery) -> None:

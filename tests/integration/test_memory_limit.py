@@ -16,13 +16,14 @@ import epaxos
 from epaxos.config import Config
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.kv.scripting.scripts import KEPT
+from epaxos.kv.server.context import CONNECTION_BYTES
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import History, linked
-from tests.support.fake_replica import request
-from tests.support.gateway import Site, settled
+from tests.support.fake_replica import ALONE, FakeReplica, request
+from tests.support.gateway import Site, ask, settled
 
 
 @pytest.mark.parametrize(
@@ -175,3 +176,67 @@ async def test_a_compiled_script_goes_when_it_is_not_used(nursery: trio.Nursery)
         site.gateway.scripts.retire()
         assert await site.ask("EVAL return(1) 0") == b":1\r\n"
     assert sum(each.size_bytes for each in KEPT) == one_bytes > 0
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(
+    "lines", [(), ("CLIENT SETNAME x", "MULTI", "SET k v"), ("SUBSCRIBE a b",), ("WATCH k",), ("BLPOP a b 1000",)]
+)
+async def test_a_closed_connection_leaves_nothing_for_the_collector(nursery: trio.Nursery, lines: tuple[str]) -> None:
+    def alive() -> list[object]:
+        return [each for each in gc.get_objects(0) if type(each).__module__.startswith("epaxos.kv.server")]
+
+    site = Site(nursery)
+    gc.collect(0)
+    gc.disable()
+    try:
+        stream = await site.client(*lines)
+        assert alive()
+        await stream.aclose()
+        await settled()
+        site.replica.submitted.clear()
+        site.replica.cancelled.clear()
+        assert alive() == []
+    finally:
+        gc.enable()
+
+
+@pytest.mark.trio
+async def test_a_flood_of_idle_connections_goes_newest_first(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site(nursery)
+    site.gateway.drop_scripts(0)
+    monkeypatch.setattr(heap, "allowed", lambda _: (1 << 40, "the machine"))
+    monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: 0)
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(200_000 + site.gateway.connections * CONNECTION_BYTES, 0, 0))
+    limit = memory_limit.MemoryLimit(400_000, Log("CA", out=io.StringIO()), has_default=True)
+    limit.clients = site.gateway
+    oldest, *_ = [await site.client() for _ in range(20)]
+    limit.look()
+    assert (limit.pressure, site.gateway.traffic.evicted) == (Pressure.NONE, 19)
+    assert await ask(oldest, "PING") == b"+PONG\r\n"
+
+
+@pytest.mark.trio
+async def test_the_keys_that_a_client_waits_for_count_as_its_memory(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    tracemalloc.start()
+    try:
+        before_bytes = site.gateway.held_bytes() - tracemalloc.get_traced_memory()[0]
+        await site.client(f"BLPOP {' '.join(map(str, range(1_000)))} 0")
+        assert site.gateway.held_bytes() - before_bytes > 0.7 * tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.trio
+async def test_the_watched_keys_of_a_replica_are_bounded(nursery: trio.Nursery) -> None:
+    site = Site(nursery, FakeReplica(config=Config.parse(f"{ALONE}[limits]\npending_bytes = 2_000_000")))
+    hoard = "WATCH " + " ".join(f"{number}{'x' * 10_000}" for number in range(30))
+    first = await site.client(hoard)
+    assert (await site.ask(hoard)).startswith(b"-REJECTED too_large")
+    assert await site.ask("WATCH a b c") == b"+OK\r\n"
+    await first.aclose()
+    await settled()
+    assert await site.ask(hoard) == b"+OK\r\n"

@@ -28,6 +28,7 @@ from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
 from epaxos.kv.keyspace.notifications import Notifications
+from epaxos.kv.parse.commands import packed_bytes
 from epaxos.kv.parse.items import Blocking, Stock
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
 from epaxos.packing import pack_commands
@@ -37,6 +38,8 @@ RETRY_US: Final = 1_000_000
 """How long an element waits after it could not be pushed back."""
 STALE_MIN: Final = 64
 """The number of alarms of answered clients that are never worth a removal."""
+_QUEUE_BYTES: Final = 1_400
+"""About the memory that waiting for one key takes, without the key."""
 UNBLOCKED: Final = replies.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK")
 
 
@@ -62,6 +65,7 @@ class Waiting(Pending):
 
     says_state = False  # messages do not wait as well
     __slots__ = (
+        "alarm",
         "attempt",
         "blocked_clients",
         "client",
@@ -92,6 +96,8 @@ class Waiting(Pending):
         """The queues in which it stands. It has its reply when there are none."""
         self.attempt: Attempt | None = None
         """The attempt under way."""
+        self.alarm: int | None = None
+        """The number of its alarm, if it has a timeout."""
         self.command = item.opening or item.first
         """The command of the next attempt."""
         self.was_empty = False
@@ -100,6 +106,11 @@ class Waiting(Pending):
         """The reply if the next attempt finds nothing either, once the time is up."""
         self.found = b""
         """The reply, if it has elements that were taken out."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory of the command and of its places in the queues."""
+        return packed_bytes(self.command) + len(self.queues) * _QUEUE_BYTES
 
     def failed(self, error: Rejected | Unknown) -> bytes:
         """Take note that its attempt has failed. Return the error that becomes its reply."""
@@ -113,18 +124,22 @@ class Waiting(Pending):
 class Queue:
     """The clients that wait for the same under one key."""
 
-    __slots__ = ("busy", "idle", "key", "on_change", "stock", "waiting")
+    __slots__ = ("_on_change", "busy", "idle", "key", "stock", "waiting")
 
     def __init__(self, stock: Stock, key: bytes, on_change: Callable[[Queue], None]) -> None:
         self.stock = stock
         self.key = key
-        self.on_change = lambda _: on_change(self)
+        self._on_change = on_change
         self.waiting: OrderedDict[Waiting, None] = OrderedDict()
         """All of them, in the order in which they came."""
         self.idle: OrderedDict[Waiting, None] = OrderedDict()
         """The waiting clients that have no attempt in flight."""
         self.busy = 0
         """The number of attempts that may take an element here."""
+
+    def __call__(self, key: bytes) -> None:
+        """See `notifications.OnChange`."""
+        self._on_change(self)
 
 
 class Attempt:
@@ -178,8 +193,9 @@ class BlockedClients:
         self._connection_id = dispatcher.new_connection_id()
         self._queues: dict[tuple[Stock, bytes], Queue] = {}
         self._clients: dict[int, Waiting] = {}
-        self._alarms: list[tuple[int, int, Waiting]] = []
-        """The times at which clients stop waiting, as a heap. Those of answered clients are removed now and then."""
+        self._alarms: list[tuple[int, int, int]] = []
+        """A heap of the times at which clients stop waiting, each with a number and the client's id. Those of answered
+        clients are removed only now and then, so an alarm must not keep the command alive."""
         self._numbers = count()
         self._changed: dict[Queue, None] = {}
         """Queues that may have an element for another client."""
@@ -219,9 +235,10 @@ class BlockedClients:
             alarm_us = self._dispatcher.now_us() + item.timeout_ms * 1_000
             if not self._alarms or alarm_us < self._alarms[0][0]:
                 self._signal.set()
-            heapq.heappush(self._alarms, (alarm_us, next(self._numbers), waiting))
+            waiting.alarm = next(self._numbers)
+            heapq.heappush(self._alarms, (alarm_us, waiting.alarm, waiting.client))
             if len(self._alarms) > STALE_MIN + 2 * len(self._clients):
-                self._alarms = [alarm for alarm in self._alarms if alarm[2].queues]
+                self._alarms = [alarm for alarm in self._alarms if self._waiting_for(alarm)]
                 heapq.heapify(self._alarms)
         self._attempt(waiting)
 
@@ -245,7 +262,7 @@ class BlockedClients:
         queue = self._queues.get((stock, key))
         if queue is None:
             queue = self._queues[stock, key] = Queue(stock, key, self._on_change)
-            self._notifications.listen([key], queue.on_change)
+            self._notifications.listen([key], queue)
         return queue
 
     def _forget(self, waiting: Waiting) -> None:
@@ -258,7 +275,7 @@ class BlockedClients:
             queue.idle.pop(waiting, None)
             if not queue.waiting:
                 del self._queues[queue.stock, queue.key]
-                self._notifications.leave([queue.key], queue.on_change)
+                self._notifications.leave([queue.key], queue)
         waiting.queues = ()
 
     def _answer(self, waiting: Waiting, reply: bytes) -> None:
@@ -382,9 +399,14 @@ class BlockedClients:
         """End the waiting of clients whose time is up."""
         now_us = self._dispatcher.now_us()
         while self._alarms and self._alarms[0][0] <= now_us:
-            waiting = heapq.heappop(self._alarms)[2]
-            if waiting.queues:
+            if waiting := self._waiting_for(heapq.heappop(self._alarms)):
                 self._stop(waiting, replies.NIL_ARRAY)
+
+    def _waiting_for(self, alarm: tuple[int, int, int]) -> Waiting | None:
+        """Return the command that an alarm ends, unless it has its reply."""
+        _, number, client = alarm
+        waiting = self._clients.get(client)
+        return waiting if waiting is not None and waiting.alarm == number else None
 
     def _stop(self, waiting: Waiting, reply: bytes) -> None:
         waiting.end = reply

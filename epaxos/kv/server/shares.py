@@ -1,7 +1,7 @@
 """The shares of restricted users in the connections, sessions and marks of `WATCH` that all users compete for.
 
 Without them, a program that may only read could leak connections or sessions until no writer gets one. `scripts.py`
-has the share in the loaded scripts.
+has the share in the loaded scripts. The marks of all users together are bounded too, since every replica holds them.
 """
 
 from __future__ import annotations
@@ -25,6 +25,13 @@ PREFIXES_SHARE: Final = 0.9
 READER_MARKS_MAX: Final = 64
 """The most connections of readers that watch one key at one replica. Those of all replicas stay below `MAX_MARKS`, so
 they displace no writer's mark."""
+MARKS_SHARE: Final = 0.25
+"""The share of `limits.pending_bytes` that the marks of one replica's connections may have. If all of these end at
+once, the commands that remove the marks must fit the queue. Otherwise the marks would stay at every replica."""
+FEW_MARKS_BYTES: Final = 8 << 10
+"""A connection may always have marks of this size, so a hoarder stops no ordinary transaction."""
+_MARK_BYTES: Final = 200
+"""About the memory of a mark, without its key."""
 
 _TOO_MANY_MARKS: Final = Refused(
     replies.failure(Rejected("busy", f"{READER_MARKS_MAX} connections of the role read watch this key"))
@@ -47,6 +54,11 @@ class Keeper(Interface):
 
     def now_us(self) -> int:
         """Return the time of the monotonic clock."""
+
+
+def marks_bytes(keys: Collection[bytes]) -> int:
+    """Estimate the memory of the marks on these keys."""
+    return sum(map(len, keys)) + len(keys) * _MARK_BYTES
 
 
 def is_reader(user: UserConfig | None) -> bool:
@@ -93,10 +105,18 @@ class Shares:
         self._opening.get(session.tag, OrderedDict()).pop(session, None)
 
     def watching(self, holder: Holder, item: Item) -> Item:
-        """Return the item, or the refusal of a reader's WATCH."""
-        if not (is_reader(holder.user) and isinstance(item, Local) and item.args[0].lower() == b"watch"):
+        """Return the item, or the refusal of a WATCH."""
+        if not (isinstance(item, Local) and item.args[0].lower() == b"watch"):
             return item
         keys = {key for key in item.args[1:] if key not in holder.watched}
+        if marks_bytes(keys) + marks_bytes(holder.watched) > FEW_MARKS_BYTES:
+            most_bytes = int(MARKS_SHARE * self._limits.pending_bytes)
+            held_bytes = sum(marks_bytes(each.watched) for each in self._connected if each.watched)
+            if held_bytes and held_bytes + marks_bytes(keys) > most_bytes:
+                detail = f"watched keys may take {most_bytes} bytes at a replica, a quarter of limits.pending_bytes"
+                return Refused(replies.failure(Rejected("too_large", detail)))
+        if not is_reader(holder.user):
+            return item
         watchers = (each for each in self._connected if each.watched and is_reader(each.user))
         marks = Counter(key for each in watchers for key in keys.intersection(each.watched))
         return _TOO_MANY_MARKS if max(marks.values(), default=0) >= READER_MARKS_MAX else item

@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from typing import Final, TypeGuard
+from typing import ClassVar, Final, TypeGuard
 
 from epaxos.command import MAX_ENTRIES, READ, WHOLE, Command, Entry, count_entries
 from epaxos.errors import Rejected
@@ -20,6 +20,7 @@ from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.parse.commands import EXEC_MISCALLED, packed_bytes, too_large
 from epaxos.kv.parse.items import Blocking, Broken, Foreign, Item, Local, Packed, ParseLimits, Refused, Step, Unheard
+from epaxos.kv.server.shares import marks_bytes
 from epaxos.packing import pack_commands, unpack_commands
 
 MAX_WATCHED: Final = 1024
@@ -27,7 +28,7 @@ MAX_WATCHED: Final = 1024
 MAX_QUEUED: Final = MAX_ENTRIES - MAX_WATCHED - 1
 """The most keys in one transaction. Together with the watched keys they fit a packed buffer."""
 _ENTRY_BYTES: Final = 200
-"""About the memory of a queued or watched key, without its content."""
+"""About the memory of a queued key, without its content."""
 
 _QUEUED: Final = Refused(replies.status(b"QUEUED"))
 _OK: Final = Refused(replies.OK)
@@ -65,14 +66,6 @@ class Transactions:
         self._scripts: set[bytes] = set()
         self._watched: dict[bytes, None] = {}
         self._watcher = b""
-        self._verbs: dict[bytes, Callable[[Local], list[Step]]] = {
-            b"multi": self._multi,
-            b"exec": self._exec,
-            b"discard": self._discard,
-            b"watch": self._watch,
-            b"unwatch": self._unwatch,
-            b"reset": lambda item: [*self.forget(), item],
-        }
 
     @property
     def is_open(self) -> bool:
@@ -87,7 +80,7 @@ class Transactions:
     @property
     def watched_bytes(self) -> int:
         """The memory of the watched keys, here and in their marks."""
-        return 2 * (sum(map(len, self._watched)) + len(self._watched) * _ENTRY_BYTES)
+        return 2 * marks_bytes(self._watched)
 
     @property
     def watched(self) -> Collection[bytes]:
@@ -103,9 +96,9 @@ class Transactions:
         """Return the steps that take the place of `item`."""
         if isinstance(item, Local):
             name = item.args[0].lower()
-            verb = self._verbs.get(name)
+            verb = self._VERBS.get(name)
             if verb is not None and not (name == b"unwatch" and self._queue is not None):
-                return verb(item)
+                return verb(self, item)
             if self._queue is None or name == b"quit":
                 return (item,)
             if name in _ALONE or b" ".join(arg.lower() for arg in item.args[:2]) in _ALONE:
@@ -209,6 +202,18 @@ class Transactions:
 
     def _unwatch(self, item: Local) -> list[Step]:
         return [*self.forget(), _OK]
+
+    def _reset(self, item: Local) -> list[Step]:
+        return [*self.forget(), item]
+
+    _VERBS: ClassVar[dict[bytes, Callable[[Transactions, Local], list[Step]]]] = {
+        b"multi": _multi,
+        b"exec": _exec,
+        b"discard": _discard,
+        b"watch": _watch,
+        b"unwatch": _unwatch,
+        b"reset": _reset,
+    }
 
     # -- the queue
 

@@ -32,7 +32,7 @@ from epaxos.testing.operations.network import Network, Port
 from epaxos.testing.virtual.cluster import BEGAN_US
 
 MEMORY_BYTES: Final = 1 << 30
-USUAL_BYTES: Final = 32 << 20
+USUAL_BYTES: Final = 50 << 20
 """The memory that a replica uses unless something fills it."""
 _IN_MEMORY: Final = Path("/dev/shm")
 _OF_THE_PROCESS: Final = (
