@@ -43,7 +43,8 @@ _UNKNOWN: Final = admin.error(
 )
 _NO_CLIENTS: Final = admin.error("this replica takes no calls: open it with `epaxos.replicate(…, clients=True)`")
 _TOO_LARGE: Final = b"-REJECTED too_large: the call is above limits.batch_bytes: not applied\r\n"
-_REPORTS: Final = (b"status", b"members", b"metrics")
+_REPORTS: Final = (b"status", b"members", b"metrics", b"unordered")
+"""A native client sends `UNORDERED` before `MEMBERS`, and ignores its reply. A refusal would end the connection."""
 
 
 class _Calls(Interface):

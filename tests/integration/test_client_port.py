@@ -39,13 +39,14 @@ def with_clients(config: Config, **addresses: Address) -> Config:
 # ------------------------------------------------------------------------------------------------ replicas that wait
 
 
+@pytest.mark.parametrize("ordered", [True, False])
 async def test_a_learner_reports_on_itself_and_refuses_the_rest(
-    autojump_clock: MockClock, make_config: MakeConfig, ports: Ports
+    autojump_clock: MockClock, make_config: MakeConfig, ports: Ports, ordered: bool
 ) -> None:
     async with serving(make_config(1)) as cluster:
         address = await learner(cluster, "VA")
         file = cluster.files["VA"]
-        async with ports.client(file.only("VA"), retry_ms=0) as kv:
+        async with ports.client(file.only("VA"), retry_ms=0, ordered=ordered) as kv:
             assert json.loads(await kv.execute("EPAXOS", "STATUS"))["role"] == "learner"
             for words in (("PING",), ("INFO", "replication"), ("EPAXOS", "BACKUP", "BEGIN"), ("SET", "k", "v")):
                 with pytest.raises(Rejected, match="`epaxos members add VA` promotes it"):
