@@ -14,9 +14,11 @@ import trio
 import trio.testing
 
 from epaxos.errors import ProtocolError
+from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import CLOSED, Endpoint
 from epaxos.net.loop import Loop
 from tests.conftest import WITHIN_S
+from tests.support.gateway import FakeReplica, words
 
 pytestmark = pytest.mark.trio
 
@@ -345,3 +347,20 @@ async def test_a_dozing_connection_is_read_only_when_its_time_comes():
         loop.read_dozing()
         assert dozing.heard == b"firststay" and await echoed(other, b"a step")
         assert await near.receive_some() == b"stay" and await echoed(near, b"watched again")
+
+
+async def test_a_client_dozes_only_while_it_awaits_a_reply():
+    """The time of the next batch never comes here."""
+    async with pair() as (near, far), running() as (loop, nursery):
+        loop.may_doze, replica = True, FakeReplica(holding=True)
+        nursery.start_soon(Gateway(replica, replica.config.limits, carry=loop.carry).serve, far)
+        for count in (1, 2):
+            await near.send_all(words("set k 1"))
+            while len(replica.submitted) < count:
+                await trio.lowlevel.checkpoint()
+        for at in (0, 1):
+            assert loop.dozing
+            replica.answer(at)
+            assert await near.receive_some() == b"+OK\r\n"
+        await near.send_all(words("ping"))
+        assert await near.receive_some() == b"+PONG\r\n"
