@@ -43,7 +43,7 @@ _ORDINARY: Final = bytes(f for f in range(256) if not f & WHOLE and not (f & CON
 """All flags except those of an entry that reads one more key of its command, or touches the whole state."""
 _WITH_A_KEY: Final = bytes(f for f in range(256) if not f & WHOLE)
 _WITHOUT_READ: Final = bytes(f & ~READ for f in range(256))
-_ANY_KEY: Final = -1
+ANY_KEY: Final = -1
 """Instead of a hash: the whole state."""
 
 
@@ -334,10 +334,10 @@ def firm_reads(packed: bytes, written: set[int]) -> bytes:
         command.append(at)
         if entries[at][4] & CONT:
             continue
-        keys = {_ANY_KEY if entries[each][4] & WHOLE else entries[each][0] for each in command}
+        keys = {ANY_KEY if entries[each][4] & WHOLE else entries[each][0] for each in command}
         if not all(entries[each][4] & READ for each in command):
             written |= keys
-        elif _ANY_KEY in written or _ANY_KEY in keys or (len(command) > 1 and keys & written):
+        elif ANY_KEY in written or ANY_KEY in keys or (len(command) > 1 and keys & written):
             written |= keys
             for each in command:
                 if not entries[each][4] & WHOLE:

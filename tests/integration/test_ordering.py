@@ -79,6 +79,14 @@ async def test_a_pipeline_keeps_the_order_of_each_key(autojump_clock: MockClock,
     assert replies == [1, "a", 2, "ab", "ab", 1, None]
 
 
+@pytest.mark.parametrize(("body", "waits"), [("redis.call('publish','news','job')", 1), ("1", 0)])
+async def test_the_message_of_a_script_waits_too(
+    autojump_clock: MockClock, sites: Sites, body: str, waits: int
+) -> None:
+    await Redis(sites).send("set job done", f"eval return({body}) 1 other")
+    assert waiting(sites) == waits
+
+
 async def test_commands_on_different_keys_do_not_wait_for_each_other(autojump_clock: MockClock, sites: Sites) -> None:
     await Redis(sites).send("set a 1", "set b 1", "set c 1")
     assert waiting(sites) == 0
@@ -109,6 +117,21 @@ async def test_a_message_follows_earlier_commands(autojump_clock: MockClock, sit
     assert waiting(sites) == is_ordered
     assert await subscriber.replies(1) == [["message", "news", "job"]]
     assert await reader.ask("get job") == ["done"]
+
+
+@pytest.mark.parametrize("sites", ["epaxos", "raft"], indirect=True)
+async def test_a_message_follows_the_read_of_an_expired_key(autojump_clock: MockClock, sites: Sites) -> None:
+    """IR is far. If it proposed its read again, the subscriber's answer to the message would come first."""
+    for name in ("CA", "VA"):
+        sites.cluster.network.delay(name, "IR", us=5 * ROUND_US)
+    publisher, subscriber, worker = Redis(sites, "IR"), Redis(sites), Redis(sites)
+    await subscriber.ask("subscribe news")
+    await worker.ask("set job old px 2000")
+    await trio.sleep(2)
+    await publisher.send("get job; publish news job")
+    await subscriber.replies(1)
+    await worker.ask("set job new")
+    assert (await publisher.replies(2))[0] is None
 
 
 @EVERY_PROTOCOL

@@ -18,7 +18,7 @@ from itertools import chain
 from epaxos.command import HEADER, operations
 from epaxos.engine.batching.slices import BARRIER, LEASED, READS, CommandSlice, ProposedBatch
 from epaxos.engine.submission import NO_CLIENT
-from epaxos.packing import as_exclusive, conflicting, firm_reads, read_mask
+from epaxos.packing import ANY_KEY, as_exclusive, conflicting, firm_reads, may_overtake, merge_packed, read_mask
 
 Ahead = Mapping[int, list[bytes]]
 """The packed commands of a connection that a pass has placed so far, by their place: a kind of batch, or the queue."""
@@ -59,7 +59,7 @@ class Connections(dict[int, dict[ProposedBatch, list[CommandSlice]]]):
             _passes_waiting_key(slice_, kind, ahead)
             or _passes_proposed_key(slice_, kind, earlier)
             or _passes_leased_write(slice_, kind, leased, earlier)
-            or (publishes(slice_, ops) and _message_passes(kind, ahead, earlier))
+            or (publishes(slice_.packed, ops) and _message_passes(kind, ahead, earlier))
         )
 
     def deferred(self, proposed: ProposedBatch) -> list[CommandSlice]:
@@ -144,9 +144,9 @@ def _message_passes(kind: int, ahead: Ahead, earlier: Collection[ProposedBatch])
     return any(place != kind for place in ahead) or bool(earlier)
 
 
-def publishes(slice_: CommandSlice, publishing_ops: bytes) -> bool:
-    """True if the slice has a command that publishes a message."""
-    found = operations(slice_.packed)
+def publishes(packed: bytes, publishing_ops: bytes) -> bool:
+    """True if one of these packed commands publishes a message."""
+    found = operations(packed)
     return len(found.translate(None, publishing_ops)) < len(found)
 
 
@@ -161,13 +161,19 @@ def _follows(slice_: CommandSlice, others: Iterable[CommandSlice]) -> bool:
     return overlaps((each.packed for each in earlier if each.waiter not in (None, NO_CLIENT)), slice_.packed)
 
 
-def reads_kept_in_place(slices: list[CommandSlice]) -> list[bytes]:
-    """Return each slice's packed commands, with the reads marked as writes that a write of their connection follows.
+def reads_kept_in_place(packed: bytes, slices: list[CommandSlice], publishing_ops: bytes) -> bytes:
+    """Return `packed`, the merged slices, with the reads marked as writes that a write or a message follows.
 
-    `GET k` and `SET k 1` share a batch, and `k` has expired. A read would be proposed again, and then return 1.
+    `GET k` and `SET k 1` share a batch, and `k` has expired. A read would be proposed again, and then return 1. It
+    would do the same before `PUBLISH news k`, if a subscriber answers that with `SET k 1`.
     """
+    if not (may_overtake(packed) or (publishes(packed, publishing_ops) and 1 in read_mask(packed))):
+        return packed
     written: dict[int, set[int]] = {}
-    packed_parts = [
-        firm_reads(slice_.packed, written.setdefault(slice_.connection_id, set())) for slice_ in reversed(slices)
-    ]
-    return packed_parts[::-1]
+    packed_parts = []
+    for slice_ in reversed(slices):
+        behind = written.setdefault(slice_.connection_id, set())
+        if publishes(slice_.packed, publishing_ops):
+            behind.add(ANY_KEY)
+        packed_parts.append(firm_reads(slice_.packed, behind))
+    return merge_packed(packed_parts[::-1])
