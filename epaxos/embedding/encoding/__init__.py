@@ -1,1 +1,1 @@
-"""The parts of `values.Codec`: the form of each type, the encoder, the decoder, and the format of 0.2.0."""
+"""The parts of `values.Codec`, and `foresight.py`, which tells from annotations what a codec could not encode."""
