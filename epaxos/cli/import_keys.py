@@ -14,7 +14,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
-from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
 import hiredis
@@ -22,7 +21,17 @@ import trio
 
 from epaxos.cli.backup import working
 from epaxos.cli.redis_connection import Connection, Source, connect_to_replica, is_error
-from epaxos.cli.redis_values import LENGTH, PAGE_BYTES, WHOLE, NotCopied, Questions, building, pages, stream_digest
+from epaxos.cli.redis_values import (
+    LENGTH,
+    PAGE_BYTES,
+    NotCopied,
+    Questions,
+    building,
+    is_small,
+    pages,
+    reading,
+    stream_digest,
+)
 from epaxos.cli.restore_keys import IN_FLIGHT, NAMED_MAX, TEMPORARY, Key, KeyWriter
 from epaxos.client.link import encode
 from epaxos.client.login import Identity
@@ -47,6 +56,7 @@ HEAD_BYTES: Final = 2_048
 """A string that is shorter is read with the first question about its key."""
 EXPIRING_MS: Final = 1_000
 """A key that expires within this time may be missing on one side: the sides are not read at the same moment."""
+_SHOW_EVERY_S: Final = 0.25
 _KEPT_BITS: Final = 1 << 26
 _HEAD: Final = b"*4\r\n$8\r\nGETRANGE\r\n$%%d\r\n%%b\r\n$1\r\n0\r\n$4\r\n%d\r\n" % (HEAD_BYTES - 1)
 _EXPIRY: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
@@ -106,7 +116,8 @@ class KeyImport(KeyWriter):
             if not self._dry_run:
                 await self._pass("copying", total, self._copy)
             await self._pass("comparing", total, self._compare)
-            await self._pass("looking for other keys", total, self._find_others, of_cluster=True)
+            if self.keys:  # with a wrong database in the URL, this would name every key of the cluster
+                await self._pass("looking for other keys", total, self._find_others, of_cluster=True)
 
     async def _pass(self, title: str, total: int, visit: _Visit, *, of_cluster: bool = False) -> None:
         """Scan one side, and visit `IN_FLIGHT` pages of its keys at a time."""
@@ -114,7 +125,7 @@ class KeyImport(KeyWriter):
         if identity is None:
             raise Refused("the replica does not say which cluster it belongs to")
         pattern = re.sub(rb"[][*?\\]", rb"\\\g<0>", self._choices.prefix) * of_cluster + self._choices.match
-        cursor, done, turn = b"0", 0, trio.Lock()
+        cursor, done, turn, before_bytes = b"0", 0, trio.Lock(), self._source.received_bytes
 
         async def work() -> None:
             nonlocal cursor, done
@@ -129,11 +140,20 @@ class KeyImport(KeyWriter):
                         cursor = b"" if page[0] == b"0" else page[0]
                     await visit(cluster, page[1])
                     done += len(page[1])
-                    self._console.progress(f"{title}: {done} of {max(done, total)} keys")
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(IN_FLIGHT):
-                nursery.start_soon(work)
+        async def show() -> None:
+            """Report by the clock and with the bytes, since one page of large keys can take minutes."""
+            while True:
+                read_mb = (self._source.received_bytes - before_bytes) / 1e6
+                self._console.progress(f"{title}: {done} of {max(done, total)} keys, {read_mb:.1f} MB read")
+                await trio.sleep(_SHOW_EVERY_S)
+
+        async with trio.open_nursery() as showing:
+            showing.start_soon(show)
+            async with trio.open_nursery() as nursery:
+                for _ in range(IN_FLIGHT):
+                    nursery.start_soon(work)
+            showing.cancel_scope.cancel()
 
     # -- reading the source
 
@@ -165,9 +185,9 @@ class KeyImport(KeyWriter):
             if kind not in LENGTH:
                 refuse(key, "type")
                 continue
-            is_small = kind in WHOLE and size <= PAGE_BYTES
-            part.append(_Found(key, expiry_ms, kind, 0, [] if is_small else None))
-            if (part_bytes := part_bytes + size * is_small) >= PAGE_BYTES:
+            is_whole = is_small(kind, size)
+            part.append(_Found(key, expiry_ms, kind, 0, [] if is_whole else None))
+            if (part_bytes := part_bytes + size * is_whole) >= PAGE_BYTES:
                 yield [], await self._with_values(part, refuse)
                 part, part_bytes = [], 0
         yield [], await self._with_values(part, refuse)
@@ -176,8 +196,7 @@ class KeyImport(KeyWriter):
         """Return the keys with their lengths, and the small ones with their commands."""
         small = [each for each in part if each.writes is not None]
         lengths = await self._source.pipeline([encode((LENGTH[each.kind], each.key)) for each in part])
-        reads = [encode((WHOLE[each.kind][0], each.key, *WHOLE[each.kind][1:])) for each in small]
-        values = iter(await self._source.pipeline(reads))
+        values = iter(await self._source.pipeline([reading(each.kind, each.key) for each in small]))
         found = []
         for each, length in zip(part, lengths, strict=True):
             value = None if each.writes is None else next(values)
@@ -186,8 +205,11 @@ class KeyImport(KeyWriter):
             elif each.kind == b"string" and length > MAX_VALUE_BYTES:
                 refuse(each.key, "too_large")
             else:
-                writes = value and building(each.kind, value, self._limits.value_bytes)
-                found.append(each._replace(length=length, writes=writes))
+                try:
+                    writes = value and building(each.kind, value, self._limits.value_bytes)
+                    found.append(each._replace(length=length, writes=writes))
+                except NotCopied as error:
+                    refuse(each.key, str(error))
         for key in (expiring := await self._with_field_ttls((each.key, each.writes or ()) for each in found)):
             refuse(key, "field_ttl")
         return [each for each in found if each.key not in expiring]
@@ -290,11 +312,11 @@ class KeyImport(KeyWriter):
         for each, questions in zip(others, asking, strict=True):
             name = self._choices.prefix + each.key
             commands += encode(("PEXPIRETIME", name)), encode((LENGTH[each.kind], name))
-            commands += questions.about(each.writes or ())
+            commands += questions.about(each.kind, each.writes or ())
         replies = iter(await cluster.pipeline(commands))
         for each, questions in zip(others, asking, strict=True):
-            their_ms, length, *answers = islice(replies, 2 + len(each.writes or ()))
-            is_equal = (their_ms, length) == (each.expiry_ms, each.length) and questions.are_right(answers)
+            their_ms, length = next(replies), next(replies)
+            is_equal = questions.are_right(replies) and (their_ms, length) == (each.expiry_ms, each.length)
             try:
                 if each.writes is None:
                     is_equal = await self._compare_large(cluster, each, is_equal)
@@ -318,7 +340,8 @@ class KeyImport(KeyWriter):
         questions = Questions(name)
         async with aclosing(self._pieces(name)) as pieces:
             async for writes in pieces:
-                is_equal = is_equal and questions.are_right(await cluster.pipeline(questions.about(writes)))
+                if is_equal:
+                    is_equal = questions.are_right(iter(await cluster.pipeline(questions.about(found.kind, writes))))
                 if not is_equal:
                     self._check_sizes(found.key, writes)
         return is_equal
@@ -390,6 +413,11 @@ async def _enter(server: Connection, source: Source) -> dict[str, str]:
     if source.login:
         await server.ask("AUTH", *source.login)
     info = await _info(server)
+    if "epaxos_version" in info:
+        raise ConfigError(
+            "the source is a replica of epaxos. The URL names the Redis to copy from, and --config or --endpoint the "
+            "cluster. `epaxos backup` and `epaxos restore` copy keys between clusters"
+        )
     if info.get("cluster_enabled") == "1" or "sentinel_masters" in info:
         raise ConfigError(
             "the source is a node of a Redis Cluster, or a Sentinel, and does not have all keys. Name a standalone "
@@ -433,7 +461,8 @@ async def _run(source: Source, config: Config, at: str | None, choices: Choices,
         f"keys of the source: {keys.keys:,}; {copied} equal",
     )
     if was_written:
-        console.warn("the source was written to meanwhile. Stop its writers, and import with --replace")
+        advice = " before the import" if choices.dry_run else ", and import with --replace"
+        console.warn(f"the source was written to meanwhile. Stop its writers{advice}")
     if others:
         console.warn(f"the source also has keys in {', '.join(others)}. Import each with /N in the URL, and a --prefix")
     if not keys.keys:

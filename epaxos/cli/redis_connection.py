@@ -40,6 +40,7 @@ class Connection:
     """Any number of tasks may use it. After an exception it is of no more use."""
 
     def __init__(self, stream: trio.abc.Stream, name: str, *, is_replica: bool) -> None:
+        self.received_bytes = 0
         self._stream, self._name, self._is_replica = stream, name, is_replica
         self._reader = hiredis.Reader(notEnoughData=NOTHING, errors="replace")
         self._turn = trio.Lock()
@@ -83,6 +84,8 @@ class Connection:
                 if why := await self._receive(replies, len(commands)):
                     nursery.cancel_scope.cancel()
         if why:
+            if not (self._is_replica or self.received_bytes):
+                why += ". It may want TLS (rediss://), or a client certificate"
             kind: type[EpaxosError] = Unknown if self._is_replica else Refused
             raise kind(f"the connection to {self._name} has failed: {why}")
         return replies
@@ -95,6 +98,7 @@ class Connection:
                     data = await self._stream.receive_some(_READ_BYTES)
                 if not data:
                     return "the server has closed it"
+                self.received_bytes += len(data)
                 self._reader.feed(bytes(data))
                 replies += iter(self._reader.gets, NOTHING)
         except trio.TooSlowError:
@@ -146,11 +150,25 @@ class Source(NamedTuple):
         try:
             with trio.fail_after(CONNECT_S):
                 stream = await open_tcp(self.address)
-                if self.tls is not None:
-                    stream = trio.SSLStream(stream, self.tls, server_hostname=self.address.host, https_compatible=True)
         except (OSError, trio.TooSlowError) as error:
-            raise Refused(f"cannot connect to {name}: {error.__cause__ or str(error) or 'no answer'}") from None
+            raise Refused(f"cannot connect to {name}: {_why_not_connected(error)}") from None
+        if self.tls is not None:
+            stream = trio.SSLStream(stream, self.tls, server_hostname=self.address.host, https_compatible=True)
+            try:
+                with trio.fail_after(CONNECT_S):  # a Redis without TLS may wait for the end of a line
+                    await stream.do_handshake()
+            except (trio.BrokenResourceError, trio.TooSlowError) as error:
+                await trio.aclose_forcefully(stream)
+                is_distrusted = isinstance(error.__cause__, ssl.SSLCertVerificationError)
+                advice = "?ssl_ca_certs=FILE names its CA" if is_distrusted else "Without TLS, write redis://"
+                raise Refused(f"the TLS handshake with {name} has failed: {reason(error)}. {advice}") from None
         return Connection(stream, name, is_replica=False)
+
+
+def _why_not_connected(error: Exception) -> str:
+    """Return why the first address of a host has failed. trio gives a group, with an error for each."""
+    first = error.__cause__.exceptions[0] if isinstance(error.__cause__, ExceptionGroup) else error
+    return os.strerror(first.errno) if isinstance(first, ConnectionError) and first.errno else reason(first)
 
 
 async def connect_to_replica(config: Config, wanted: Identity) -> Connection:

@@ -9,6 +9,7 @@ import hashlib
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
+from itertools import islice
 from typing import Any, Final
 
 from epaxos.cli.redis_connection import Connection, is_error
@@ -28,14 +29,17 @@ LENGTH: Final = {
     b"stream": "XLEN",
 }
 """Each type of the store -> the command for the length of a value."""
-WHOLE: Final[dict[bytes, tuple[Word, ...]]] = {
+_WHOLE: Final[dict[bytes, tuple[str, *tuple[Word, ...]]]] = {
     b"string": ("GET",),
     b"list": ("LRANGE", 0, -1),
     b"hash": ("HGETALL",),
     b"set": ("SMEMBERS",),
     b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+    b"stream": ("XINFO STREAM", "FULL", "COUNT", 0),
 }
 """The command that reads a small value, without its key."""
+_SMALL_STREAM_BYTES: Final = 1 << 16
+"""Less than for other types, since Redis packs a stream far tighter than it sends it."""
 _SCAN: Final = {b"hash": "HSCAN", b"set": "SSCAN", b"zset": "ZSCAN"}
 
 
@@ -43,8 +47,21 @@ class NotCopied(Exception):
     """A key cannot be copied. The message is its reason in the report."""
 
 
+def is_small(kind: bytes, memory_bytes: int) -> bool:
+    """True if a value with this MEMORY USAGE is read whole, in one pipeline with others."""
+    return memory_bytes <= (_SMALL_STREAM_BYTES if kind == b"stream" else PAGE_BYTES)
+
+
+def reading(kind: bytes, key: bytes) -> bytes:
+    """Return the encoded command that reads a small value."""
+    name, *arguments = _WHOLE[kind]
+    return encode((*name.split(), key, *arguments))
+
+
 def building(kind: bytes, reply: Any, most_bytes: int) -> list[Write]:
-    """Return the commands that add a value, or a page of one, as the server has sent it."""
+    """Return the commands that add a value, or a page of one, as the server has sent it. Raises NotCopied."""
+    if kind == b"stream":
+        return _whole_stream(reply)
     if kind == b"string":
         return list(writes_of(reply, most_bytes))
     if kind in (b"list", b"set"):
@@ -92,29 +109,50 @@ def _next_count(count: int, words: Iterable[bytes]) -> int:
     return max(1, min(4 * count, _PAGE_ELEMENTS_MAX, count * PAGE_BYTES // (1 + sum(map(len, words)))))
 
 
-async def _stream_pages(server: Connection, key: bytes) -> AsyncGenerator[list[Write]]:
-    """Yield the commands for a stream, which are the same for equal streams. See `rebuild.py` for the placeholders."""
-    most = max((_fields(each)[b"pending"] for each in await _ask(server, "XINFO", "GROUPS", key)), default=0)
-    stream, length = _without_entries(await _ask(server, "XINFO", "STREAM", key, "FULL", "COUNT", max(most, 1)))
-    pending, missing = deque(pending_ids(stream)), []
+class _StreamWrites:
+    """Makes the commands for a stream, which are the same for equal streams. See `rebuild.py` for the placeholders."""
 
-    def placeholders(before_id: int) -> Iterator[Write]:
-        while pending and pending[0] <= before_id:
-            if (id_ := pending.popleft()) < before_id:
-                missing.append(id_)
+    def __init__(self, info: list[Any]) -> None:
+        self._stream, self._length = _without_entries(info)
+        self._pending = deque(pending_ids(self._stream))
+        self._missing: list[int] = []
+
+    def first(self) -> list[Write]:
+        return [] if self._length else list(EMPTY_STREAM)
+
+    def of_entries(self, entries: list[Any]) -> list[Write]:
+        writes: list[Write] = []
+        for shown, fields in entries:
+            writes += *self._placeholders(stream_ids.parse(shown)), Write("XADD", (shown, *fields))
+        return writes
+
+    def last(self) -> list[Write]:
+        placeholders = list(self._placeholders(MAX_ID + 1))
+        return [*placeholders, *after_entries(self._stream, self._length, self._missing)]
+
+    def _placeholders(self, before_id: int) -> Iterator[Write]:
+        while self._pending and self._pending[0] <= before_id:
+            if (id_ := self._pending.popleft()) < before_id:
+                self._missing.append(id_)
                 yield Write("XADD", (stream_ids.show(id_), b"+", b"+"))
 
-    if not length:
-        yield list(EMPTY_STREAM)
+
+def _whole_stream(info: list[Any]) -> list[Write]:
+    """Return the commands for a stream of which XINFO STREAM FULL has sent all."""
+    writes = _StreamWrites(info)
+    return [*writes.first(), *writes.of_entries(_fields(info)[b"entries"]), *writes.last()]
+
+
+async def _stream_pages(server: Connection, key: bytes) -> AsyncGenerator[list[Write]]:
+    most = max((_fields(each)[b"pending"] for each in await _ask(server, "XINFO", "GROUPS", key)), default=0)
+    writes = _StreamWrites(await _ask(server, "XINFO", "STREAM", key, "FULL", "COUNT", max(most, 1)))
+    if creating := writes.first():
+        yield creating
     first, count = 0, 1
     while first <= MAX_ID and (page := await _ask(server, "XRANGE", key, stream_ids.show(first), "+", "COUNT", count)):
-        writes: list[Write] = []
-        for shown, fields in page:
-            writes += *placeholders(stream_ids.parse(shown)), Write("XADD", (shown, *fields))
-        yield writes
+        yield writes.of_entries(page)
         first, count = stream_ids.parse(page[-1][0]) + 1, _next_count(count, (w for _, each in page for w in each))
-    last = list(placeholders(MAX_ID + 1))
-    yield [*last, *after_entries(stream, length, missing)]
+    yield writes.last()
 
 
 def _fields(reply: list[Any]) -> dict[bytes, Any]:
@@ -147,7 +185,7 @@ async def stream_digest(server: Connection, key: bytes) -> bytes:
 
 
 class Questions:
-    """Asks a server for what the commands of a value have written, other than a stream.
+    """Asks a server for what the commands of a value have written.
 
     It names fields and members, because the servers list them in different orders. With equal lengths, the values are
     then equal.
@@ -158,8 +196,12 @@ class Questions:
         self._at = 0
         self._expected: list[Any] = []
 
-    def about(self, writes: Iterable[Write]) -> list[bytes]:
-        """Return a question for each of the next commands of the value."""
+    def about(self, kind: bytes, writes: Sequence[Write]) -> list[bytes]:
+        """Return the questions for the next commands of the value. Those of a stream must come all at once."""
+        if kind == b"stream" and writes:
+            # Each entry, pending or not, has a command. So this count shows a surplus, and bounds the reply.
+            self._expected = [_Stream(writes)]
+            return [encode(("XINFO", "STREAM", self._key, "FULL", "COUNT", len(writes) + 1))]
         questions, self._expected = [], []
         for name, given in writes:
             asked: Sequence[Word]
@@ -178,14 +220,21 @@ class Questions:
             self._expected.append(expected)
         return questions
 
-    def are_right(self, replies: Iterable[Any]) -> bool:
-        """True if these are the expected replies to the last questions."""
-        return all(
-            not is_error(reply)
-            and expected == ([each and float(each) for each in reply] if isinstance(expected, _Scores) else reply)
-            for expected, reply in zip(self._expected, replies, strict=True)
-        )
+    def are_right(self, replies: Iterator[Any]) -> bool:
+        """Take the replies to the last questions, and return True if they are as expected."""
+        pairs = list(zip(self._expected, islice(replies, len(self._expected)), strict=True))
+        return all(not is_error(reply) and expected == _in_form_of(expected, reply) for expected, reply in pairs)
 
 
 class _Scores(list[float]):
     """Scores are compared as numbers, since releases of Redis write them with different digits."""
+
+
+class _Stream(list[Write]):
+    """Streams are compared by the commands that build them, which leave out what is not copied."""
+
+
+def _in_form_of(expected: Any, reply: Any) -> Any:
+    if isinstance(expected, _Scores):
+        return [each and float(each) for each in reply]
+    return _whole_stream(reply) if isinstance(expected, _Stream) else reply

@@ -18,8 +18,9 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.bench.harness.ports import free_ports
-from epaxos.cli import import_keys
+from epaxos.cli import import_keys, redis_connection
 from epaxos.cli.redis_connection import Source
+from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import ConfigError, Refused
 from epaxos.terminal.console import Console, foreseen
@@ -210,7 +211,11 @@ async def test_a_numbered_database_comes_through_tls_and_a_login(store: redis.Re
         url = f"rediss://ann:s%2Fcret@127.0.0.1:{tls_port}/3?ssl_ca_certs={crt}&ssl_certfile={crt}&ssl_keyfile={key}"
         assert await imported(tmp_path, url, "--match", "cart:*", "--prefix", "[a]") == (0, 1, {})
         assert sorted(store.keys()) == [b"[a]cart:1", b"a", b"acart:2"]
-        for wrong, why in ((url.replace("%2F", "e"), "WRONGPASS"), (url.partition("?")[0], "certificate")):
+        for wrong, why in (
+            (url.replace("%2F", "e"), "WRONGPASS"),
+            (url.partition("?")[0], "?ssl_ca_certs=FILE"),
+            (f"redis://127.0.0.1:{tls_port}", "rediss://"),
+        ):
             done = await epaxos(tmp_path, "import", wrong)
             assert (done.code, why in done.err, "cret" in done.err) == (1, True, False), done.err
 
@@ -237,10 +242,7 @@ async def test_a_source_that_changes_or_dies_is_no_success(
         await real(self, title, *arguments, **more)
 
     monkeypatch.setattr(import_keys.KeyImport, "_pass", disturbed)
-    choices = import_keys.Choices(b"*", b"", replace=False, dry_run=False)
-    run = import_keys._run(
-        Source.parse(url_of(source)), Config.load(tmp_path / "cluster.toml"), None, choices, Console(as_json=False)
-    )
+    run = run_here(source, tmp_path, Console(as_json=False))
     if event == "death":
         with pytest.raises(ExceptionGroup) as caught:
             await run
@@ -252,6 +254,80 @@ async def test_a_source_that_changes_or_dies_is_no_success(
     assert "the source was written to" in err
     expected = ["'added': changed meanwhile", "'deleted': only in the cluster", "'written': changed meanwhile"]
     assert sorted(out.splitlines()[:-1]) == (expected if event.startswith("before") else [])
+
+
+async def run_here(source: redis.Redis, folder: Path, console: Console) -> int:
+    """Import in this process, where a test can watch it."""
+    choices = import_keys.Choices(b"*", b"", replace=False, dry_run=False)
+    config = Config.load(folder / "cluster.toml")
+    return await import_keys._run(Source.parse(url_of(source)), config, None, choices, console)
+
+
+@pytest.mark.trio
+async def test_small_streams_share_their_round_trips(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for key in map(str, range(100)):
+        source.pipeline().xadd(key, {"f": "v"}, id="1-1").xgroup_create(key, "g", "0").execute()
+        source.xreadgroup("g", "ann", {key: ">"})
+    round_trips: list[object] = []
+
+    def counted(real: Any) -> Any:
+        def call(*arguments: Any) -> Any:
+            round_trips.append(real)
+            return real(*arguments)
+
+        return call
+
+    for owner, name in ((Client, "execute"), (redis_connection.Connection, "_receive")):
+        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
+    assert await run_here(source, tmp_path, Console(as_json=False)) == 0
+    assert len(round_trips) < 100
+    assert beyond_the_digest(store) == beyond_the_digest(source)
+
+    source.xack("0", "g", "1-1")
+    store.xack("1", "g", "1-1")
+    store.xgroup_createconsumer("2", "g", "bob")
+    store.delete("3")
+    store.set("3", "v")
+    assert await imported(tmp_path, url_of(source)) == (1, 0, {"existing": ["0", "1", "2", "3"]})
+
+
+@pytest.mark.trio
+async def test_progress_moves_within_a_large_key(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source.set("large", bytes(3_000_000))
+    shown, real = trio.Event(), import_keys.KeyImport._extend
+
+    def progress(self: Console, text: str) -> None:
+        if text.startswith("copying: 0 of 1 keys") and not text.endswith(" 0.0 MB read"):
+            shown.set()
+
+    async def held(*arguments: Any) -> None:
+        with trio.fail_after(WITHIN_S):
+            await shown.wait()
+        await real(*arguments)
+
+    monkeypatch.setattr(Console, "progress", progress)
+    monkeypatch.setattr(import_keys.KeyImport, "_extend", held)
+    assert await run_here(source, tmp_path, Console(as_json=False)) == 0
+
+
+@pytest.mark.trio
+async def test_a_wrong_url_is_explained(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.set("a", "v")
+    done = await epaxos(tmp_path, "import", url_of(store), "--prefix", "again:")
+    assert (done.code, "a replica of epaxos" in done.err, store.keys()) == (2, True, [b"a"]), done.err
+    assert await imported(tmp_path, url_of(source, 5)) == (1, 0, {})
+    with pytest.raises(Refused, match=r": Connection refused$"):
+        await Source.parse(f"redis://127.0.0.1:{free_ports(1)[0]}").connect()
+    without_tls = Source.parse(url_of(source).replace("redis:", "rediss:"))
+    monkeypatch.setattr(redis_connection, "CONNECT_S", 3.0)
+    with pytest.raises(Refused, match="write redis://"):
+        await without_tls.connect()
 
 
 @pytest.mark.trio
