@@ -16,6 +16,7 @@ import epaxos
 from epaxos.config import Config
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.kv.scripting.scripts import KEPT
+from epaxos.kv.server import blocking
 from epaxos.kv.server.context import CONNECTION_BYTES
 from epaxos.observe.log import Log
 from epaxos.shell import heap, memory_limit
@@ -240,3 +241,16 @@ async def test_the_watched_keys_of_a_replica_are_bounded(nursery: trio.Nursery) 
     await first.aclose()
     await settled()
     assert await site.ask(hoard) == b"+OK\r\n"
+
+
+@pytest.mark.trio
+async def test_the_keys_that_clients_wait_for_are_bounded(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocking, "QUEUES_MAX", 40)
+    site = Site(nursery)
+    known, new = (f"BLPOP {' '.join(f'{prefix}{number}' for number in range(40))} 0" for prefix in "ab")
+    _waiting = [await site.client(line) for line in (known, known, "BLPOP jobs 0")]
+    refused = await site.connect()
+    assert (await ask(refused, new)).startswith(b"-REJECTED too_large")
+    assert (await ask(refused, "PING"), len(site.gateway.blocked_clients)) == (b"+PONG\r\n", 3)

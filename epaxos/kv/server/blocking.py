@@ -38,6 +38,10 @@ RETRY_US: Final = 1_000_000
 """How long an element waits after it could not be pushed back."""
 STALE_MIN: Final = 64
 """The number of alarms of answered clients that are never worth a removal."""
+QUEUES_MAX: Final = 1 << 15
+"""While clients wait for this many different keys, a command may add only `FEW_QUEUES`. A queue takes a hundred times
+the memory of its request, so one read of the sockets could otherwise take gigabytes before memory is measured."""
+FEW_QUEUES: Final = 32
 _QUEUE_BYTES: Final = 1_400
 """About the memory that waiting for one key takes, without the key."""
 UNBLOCKED: Final = replies.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK")
@@ -227,6 +231,10 @@ class BlockedClients:
     def enter(self, waiting: Waiting) -> None:
         """Let a client wait, and begin its first attempt."""
         item = waiting.item
+        if len(self._queues) >= QUEUES_MAX and sum((item.stock, k) not in self._queues for k in item.keys) > FEW_QUEUES:
+            detail = f"clients wait for {QUEUES_MAX} keys here, so a command may add only {FEW_QUEUES}"
+            waiting.fail(0, 1, Rejected("too_large", detail))
+            return
         waiting.queues = tuple(self._queue(item.stock, key) for key in dict.fromkeys(item.keys))
         for queue in waiting.queues:
             queue.waiting[waiting] = None
