@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from epaxos.storage.interface import WriteBatch
+from epaxos.storage.interface import BatchSeq, WriteBatch
 from epaxos.storage.wal_store import WalStore
 from epaxos.terminal.tables import Column, ms, render
 
@@ -76,7 +76,7 @@ def measure(path: Path, records: int, value_bytes: int, outstanding: int, second
             puts = tuple((b"record/%08d" % ((first + number) % KEYS), value) for number in range(records))
             write_seq += 1
             written.append(time.perf_counter_ns())
-            store.write(WriteBatch(puts, (), write_seq))
+            store.write(WriteBatch(puts, (), BatchSeq(write_seq)))
         select.select([store], [], [])
         durable = store.acknowledge()
         woken_ns = time.perf_counter_ns()

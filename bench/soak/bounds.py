@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.bench.soak.options import MB
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.snapshot.checkpoints import interval_bytes
+from epaxos.engine.snapshot.schedule import interval_bytes
 
 
 def disk_bytes(limits: LimitsConfig, state_bytes: int, missed_bytes: int) -> int:

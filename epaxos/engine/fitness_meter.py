@@ -22,6 +22,7 @@ from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.submission import Limits
 from epaxos.ids import PeerId
 from epaxos.quorums import quorums
+from epaxos.storage.interface import BatchSeq
 
 SLOW_US: Final = 500_000
 """A disk is slow if its last `SAMPLES` writes each took longer."""
@@ -140,14 +141,14 @@ class WriteTimes:
         """For each of the last acknowledgements, the time that its newest write batch took."""
         self._measured_us = 0
 
-    def on_write(self, number: int, now_us: int) -> None:
+    def on_write(self, batch_seq: BatchSeq, now_us: int) -> None:
         """Record that a write batch goes to the disk."""
-        self._pending.append((number, now_us))
+        self._pending.append((batch_seq, now_us))
 
-    def on_durable(self, number: int, now_us: int) -> None:
+    def on_durable(self, batch_seq: BatchSeq, now_us: int) -> None:
         """Record that the write batches up to this number are durable."""
         pending, began_us = self._pending, None
-        while pending and pending[0][0] <= number:
+        while pending and pending[0][0] <= batch_seq:
             began_us = pending.popleft()[1]
         if began_us is not None:
             self._took_us.append(now_us - began_us)

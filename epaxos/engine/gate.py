@@ -1,13 +1,13 @@
 """The durability gate, which holds effects back until their records are on disk, and the protocol's timers.
 
-The protocol numbers its `Save` effects with rising write sequence numbers, called `write_seq`. A `Send` or `Decide`
-depends on one of them: by default that of the newest urgent save before it. It never leaves before that save is
-durable, so a crash cannot take back a vote that a peer has seen. Say that B votes for A's write, and A counts that vote
-and replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and the
-write would be lost. Held effects leave in the order in which they were held.
+The protocol numbers its `Save` effects with rising write sequence numbers, called `write_seq` (`SaveSeq`). A `Send` or
+`Decide` depends on one of them: by default that of the newest urgent save before it. It never leaves before that save
+is durable, so a crash cannot take back a vote that a peer has seen. Say that B votes for A's write, and A counts that
+vote and replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and
+the write would be lost. Held effects leave in the order in which they were held.
 
 `ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
-write batches itself (`batch_seq`), since they also carry the engine's records and outlast an epoch. It maps each
+write batches itself (`BatchSeq`), since they also carry the engine's records and outlast an epoch. It maps each
 acknowledged write batch back to the protocol's sequence number.
 """
 
@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from typing import cast
 
 from epaxos.errors import broken
-from epaxos.protocols.interface import NEVER, NEWEST, Decide, Save, Send, Timer
-from epaxos.storage.interface import WriteBatch
+from epaxos.protocols.interface import NEVER, NEWEST, Decide, Save, SaveSeq, Send, Timer
+from epaxos.storage.interface import BatchSeq, WriteBatch
 
 
 class Gate:
@@ -36,19 +36,19 @@ class Gate:
         self._urgent = False
         """True if the records must be written at the end of this turn."""
         self._prefix = b""
-        self._write_seq = 0
+        self._write_seq = SaveSeq(0)
         """The sequence number of the protocol's newest save."""
-        self._newest_urgent = 0
+        self._newest_urgent = SaveSeq(0)
         """The sequence number of its newest urgent save."""
-        self._written = 0
+        self._written = SaveSeq(0)
         """The highest sequence number that was handed to the driver in a write batch."""
-        self._durable = 0
+        self._durable = SaveSeq(0)
         """The highest sequence number that the disk has acknowledged. It never exceeds `_written`."""
         self._held: deque[tuple[int, Send | Decide]] = deque()
         """The held effects, oldest first, each after the sequence number that it waits for."""
-        self._batch_seq = 0
+        self._batch_seq = BatchSeq(0)
         """The number of the last write batch."""
-        self._batches: deque[tuple[int, int, int]] = deque()
+        self._batches: deque[tuple[BatchSeq, SaveSeq, int]] = deque()
         """For each unacknowledged write batch: its number, its newest sequence number, and its applied log cursor."""
         self.delivered = 0
         """The cursor up to which the applied log is durable. No durable entry has a higher one."""
@@ -65,8 +65,8 @@ class Gate:
         start over too, so without the prefix the new protocol would overwrite decisions that a restart still replays.
         """
         self._prefix = prefix
-        self._write_seq = self._newest_urgent = self._written = self._durable = 0
-        self._batches = deque((batch_seq, 0, cursor) for batch_seq, _, cursor in self._batches)
+        self._write_seq = self._newest_urgent = self._written = self._durable = SaveSeq(0)
+        self._batches = deque((batch_seq, SaveSeq(0), cursor) for batch_seq, _, cursor in self._batches)
         self._held.clear()
         self.leave()
 
@@ -113,11 +113,11 @@ class Gate:
         return effects
 
     @property
-    def oldest_unsynced(self) -> int | None:
+    def oldest_unsynced(self) -> BatchSeq | None:
         """The number of the oldest write batch that is not durable yet, if there is one."""
         return self._batches[0][0] if self._batches else None
 
-    def durable(self, batch_seq: int) -> int | None:
+    def durable(self, batch_seq: BatchSeq) -> SaveSeq | None:
         """Record that the write batches up to number `batch_seq` are on disk.
 
         Return the protocol's highest durable sequence number, or None if that has not changed.
@@ -144,7 +144,7 @@ class Gate:
         self._urgent = False
         self._written = self._write_seq
         self.wake_us = NEVER
-        self._batch_seq += 1
+        self._batch_seq = BatchSeq(self._batch_seq + 1)
         self._batches.append((self._batch_seq, self._write_seq, cursor))
         drops = tuple([key for key, value in records.items() if value is None]) if None in records.values() else ()
         for key in drops:

@@ -20,11 +20,14 @@ import abc
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol as Interface, runtime_checkable
+from typing import NamedTuple, NewType, Protocol as Interface, runtime_checkable
 
 from epaxos.accel import quick
 from epaxos.errors import StorageError
 from epaxos.storage.identity import DiskHistory, Owner, PeerRecords
+
+BatchSeq = NewType("BatchSeq", int)
+"""The number of a write batch. A protocol's `SaveSeq` is another count: one write batch holds many saves, or none."""
 
 
 @quick
@@ -36,7 +39,7 @@ class WriteBatch:
     """The records to store, as pairs of key and value."""
     drops: tuple[bytes, ...]
     """The keys to delete. Deletions apply after the puts."""
-    write_seq: int
+    write_seq: BatchSeq
     """The writer's sequence number for this batch. It is above 0, and grows from batch to batch in one incarnation."""
 
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from epaxos.storage.interface import WriteBatch
+from epaxos.storage.interface import BatchSeq, WriteBatch
 from epaxos.storage.wal import Placed, Position, Records, Wal
 
 POSITION: Final = b"disk/log"
@@ -112,7 +112,7 @@ class Stages:
 
         It must be durable before `position` is stored in the table. Otherwise recovery would not recognize the WAL.
         """
-        placed = self.log.place(WriteBatch((), (), 0), self._applied, self._applied)
+        placed = self.log.place(WriteBatch((), (), BatchSeq(0)), self._applied, self._applied)
         assert placed is not None, "the log has no page"
         return placed
 

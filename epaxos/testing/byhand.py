@@ -18,7 +18,7 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_of
 from epaxos.engine.epochs.history import builder
 from epaxos.engine.snapshot.store import reset_records, undo_records
-from epaxos.engine.submission import Cancel, Change, Limits, PeerEpoch, StaleRead, Submit, Version
+from epaxos.engine.submission import Cancel, Change, Limits, PeerEpoch, StaleRead, Submit, Synced, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, SccIds
@@ -29,7 +29,6 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.messages import NUMBER, Message, value, wire
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
-    Durable,
     LogView,
     Note,
     Now,
@@ -41,6 +40,7 @@ from epaxos.protocols.interface import (
     Timer,
 )
 from epaxos.storage.identity import NEWEST_VERSION
+from epaxos.storage.interface import BatchSeq
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.invariants.probes import WatchedExecutor
 from epaxos.testing.sim.forks import Forks
@@ -358,7 +358,7 @@ class ByHand:
         """Sync the disk of site `i`, and tell its engine."""
         disk = self.sites[i].disk
         if disk.unsynced:
-            self.turn(i, Durable(mark=disk.sync(upto)))
+            self.turn(i, Synced(BatchSeq(disk.sync(upto))))
 
     def submit(
         self,

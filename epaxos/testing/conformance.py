@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from epaxos.errors import StorageError
-from epaxos.storage.interface import Store, WriteBatch
+from epaxos.storage.interface import BatchSeq, Store, WriteBatch
 from epaxos.storage.records import END_OF_KEYS, KEY_BYTES_MAX
 
 
@@ -54,7 +54,7 @@ Check = Callable[[StoreBench], None]
 
 def write_batch(write_seq: int, puts: Iterable[tuple[bytes, bytes]] = (), drops: Iterable[bytes] = ()) -> WriteBatch:
     """Return a `WriteBatch`."""
-    return WriteBatch(tuple(puts), tuple(drops), write_seq)
+    return WriteBatch(tuple(puts), tuple(drops), BatchSeq(write_seq))
 
 
 def check_store(make: Callable[[], StoreBench]) -> None:

@@ -73,7 +73,7 @@ def test_the_source_uses_an_engine_only_through_turn_and_the_views() -> None:
     "line",
     [
         "self.engine.epoch = 1",
-        "self._engine.checkpoints.confirmed()",
+        "self._engine.checkpoints.agreement.confirmed()",
         "x = engine.preflight",
         "engine.protocol.step(e)",
     ],

@@ -101,7 +101,7 @@ MUTANTS = {
     "a-stored-majority-is-ignored": ("recovery decides_a_dispute", "backup.recover", "stored or {", "{"),
     "a-dispute-is-forgotten": (
         "recovery one_side",
-        "engine.snapshot.checkpoints",
+        "engine.snapshot.agreement",
         "found = Comparison.DISPUTED",
         "continue",
     ),

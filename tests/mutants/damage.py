@@ -50,7 +50,7 @@ _ROWS: Final = (
         "epaxos/stranded-by-a-damaged-batch",
         "a-damaged-log-on-offer",
         "a peer is not told that it cannot have the damaged log, and asks for it for ever",
-        ("engine.snapshot.checkpoints", "max(self.compacted, self.unreadable)", "self.compacted"),
+        ("engine.snapshot.checkpoints", "max(self.retention.compacted, self.unreadable)", "self.retention.compacted"),
     ),
     (
         "epaxos/stranded-by-a-damaged-batch",

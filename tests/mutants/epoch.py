@@ -42,7 +42,7 @@ _ROWS: Final = (
         "m03b-old-marks",
         "old-marks",
         "the gate keeps the durable mark of the last epoch",
-        ("epaxos.engine.gate", "self._written = self._durable = 0", "self._written = 0"),
+        ("epaxos.engine.gate", "self._written = self._durable = SaveSeq(0)", "self._written = SaveSeq(0)"),
     ),
     (
         "m04-hearsay",
@@ -99,8 +99,8 @@ _ROWS: Final = (
         "confirmed-by-new-voters",
         "voters of a later epoch confirm a snapshot",
         (
-            "epaxos.engine.snapshot.checkpoints",
-            "if self._is_present(head.positions[-1]):\n            return",
+            "epaxos.engine.snapshot.agreement",
+            "if self._epoch_log.is_present(head.positions[-1]):\n            return",
             "if True:\n            return",
         ),
     ),
@@ -108,13 +108,13 @@ _ROWS: Final = (
         "a-snapshot-across-a-stop",
         "never-confirmed-later",
         "a snapshot is not confirmed once its epoch has ended",
-        ("epaxos.engine.snapshot.checkpoints", "return holders >= ", "return 0 >= "),
+        ("epaxos.engine.snapshot.agreement", "return holders >= ", "return 0 >= "),
     ),
     (
         "a-dispute-across-a-stop",
         "dispute-forgotten",
         "a disputed snapshot is confirmed once its epoch has ended",
-        ("epaxos.engine.snapshot.checkpoints", "len(voters) if is_disputed else ", ""),
+        ("epaxos.engine.snapshot.agreement", "len(voters) if is_disputed else ", ""),
     ),
     (
         "a-verdict-outlives-a-restart",
@@ -143,8 +143,8 @@ _ROWS: Final = (
         "any-hash",
         "a learner gets a snapshot that was never compared",
         (
-            "epaxos.engine.snapshot.checkpoints",
-            " if self.snapshots.verdict(head).comparison is Comparison.AGREED else None",
+            "epaxos.engine.snapshot.agreement",
+            " if self._snapshots.verdict(head).comparison is Comparison.AGREED else None",
             "",
         ),
     ),
@@ -153,7 +153,7 @@ _ROWS: Final = (
         "a-copy-of-too-few",
         "a voter gets a snapshot that no majority holds even with its copy",
         (
-            "epaxos.engine.snapshot.checkpoints",
+            "epaxos.engine.snapshot.agreement",
             "holders >= quorums(self._n).majority and not is_disputed",
             "not is_disputed",
         ),
@@ -162,13 +162,13 @@ _ROWS: Final = (
         "a-copy-completes-the-majority",
         "the-copy-does-not-count",
         "a voter waits for a majority that only its own copy can complete",
-        ("epaxos.engine.snapshot.checkpoints", " or at == lane for at", " for at"),
+        ("epaxos.engine.snapshot.agreement", " or at == lane for at", " for at"),
     ),
     (
         "a-copy-completes-the-majority",
         "a-copy-of-a-dispute",
         "a voter gets a disputed snapshot, and its copy decides the dispute",
-        ("epaxos.engine.snapshot.checkpoints", " and not is_disputed else self.confirmed()", " else self.confirmed()"),
+        ("epaxos.engine.snapshot.agreement", " and not is_disputed else self.confirmed()", " else self.confirmed()"),
     ),
     (
         "m22-unaware-voter",

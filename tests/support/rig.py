@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from epaxos.command import Batch, Entry, Payload
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.submission import Limits
+from epaxos.engine.submission import Limits, Synced
 from epaxos.engine.turn import Turn
 from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
@@ -15,7 +15,6 @@ from epaxos.machines.interface import BatchMachine, Database
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
     Credit,
-    Durable,
     Effect,
     Event,
     Now,
@@ -124,7 +123,7 @@ class Rig:
         return out
 
     def synced(self) -> Turn:
-        return self.turn(Durable(mark=self.disk.sync()))
+        return self.turn(Synced(self.disk.sync()))
 
     def does(self, event: type, *effects: Effect) -> None:
         self.puppet.answers[event] = list(effects)

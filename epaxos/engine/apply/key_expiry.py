@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.command import Command
+from epaxos.engine.alarms import Sleeper
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import ReplicaId
@@ -27,7 +28,7 @@ UNDER_WAY_MAX: Final = 8
 """The most removals without an outcome. So distant replicas remove more keys a second than one round trip allows."""
 
 
-class ActiveExpiry:
+class ActiveExpiry(Sleeper):
     """Asks the state machine for expired keys, and paces the commands that remove them."""
 
     def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:

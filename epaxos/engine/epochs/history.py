@@ -150,6 +150,10 @@ class EpochLog:
 
     # -- reading
 
+    def is_present(self, position: CheckpointPosition) -> bool:
+        """True if a checkpoint is of the present epoch."""
+        return position.sccs > self.current.after
+
     def at(self, scc: int) -> Epoch:
         """Return the epoch of an SCC that is not compacted."""
         if scc > self.current.after:

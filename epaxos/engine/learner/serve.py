@@ -128,10 +128,10 @@ class PullServer:
         if epoch_log.current is UNKNOWN or pull.epoch > epoch_log.current.number:
             return
         self._freshness.used(self._out.now)
-        self._checkpoints.snapshot_pins.release(peer, pull.checkpoint)
+        self._checkpoints.retention.snapshot_pins.release(peer, pull.checkpoint)
         if pull.incarnation > self._incarnations.setdefault(peer, pull.incarnation):  # no transfer survives a restart
             self._incarnations[peer] = pull.incarnation
-            self._checkpoints.snapshot_pins.release(peer, NEVER)
+            self._checkpoints.retention.snapshot_pins.release(peer, NEVER)
         epoch = next((each for each in epoch_log.epochs if each.number == pull.epoch), None)
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
@@ -186,7 +186,7 @@ class PullServer:
             self._refuse(peer, pull)
             return
         behind = self._out.durable - through
-        checkpoints.log_pins.hold(peer, pull.checkpoint, now.mono_us, PIN_US if behind else CURRENT_PIN_US)
+        checkpoints.retention.log_pins.hold(peer, pull.checkpoint, now.mono_us, PIN_US if behind else CURRENT_PIN_US)
         # The age is that of this replica's state. A requester that gets only a part of it is older, and must not tell
         # its clients otherwise.
         age_ms = self._freshness.age_ms(now) if self._freshness.sccs <= through else None

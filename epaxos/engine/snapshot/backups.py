@@ -114,13 +114,13 @@ class Backups:
 
     def pin(self, item: Pin) -> None:
         """Begin or renew the pins of a backup."""
-        self._checkpoints.snapshot_pins.hold(item.holder, item.checkpoint, self._now_us())
-        self._checkpoints.log_pins.hold(item.holder, item.checkpoint, self._now_us())
+        self._checkpoints.retention.snapshot_pins.hold(item.holder, item.checkpoint, self._now_us())
+        self._checkpoints.retention.log_pins.hold(item.holder, item.checkpoint, self._now_us())
 
     def unpin(self, item: Unpin) -> None:
         """End the pins of a backup."""
-        self._checkpoints.snapshot_pins.release(item.holder, NEVER)
-        self._checkpoints.log_pins.release(item.holder, NEVER)
+        self._checkpoints.retention.snapshot_pins.release(item.holder, NEVER)
+        self._checkpoints.retention.log_pins.release(item.holder, NEVER)
 
     def _choose(self) -> BackupRange:
         """Return the content of a backup that ends with the SCC that has executed last."""
@@ -144,12 +144,12 @@ class Backups:
         compacted.
         """
         checkpoints = self._checkpoints
-        head = checkpoints.confirmed()
-        if head is None or head.number < checkpoints.compacted:
+        head = checkpoints.agreement.confirmed()
+        if head is None or head.number < checkpoints.retention.compacted:
             head = checkpoints.snapshots.head
         if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
             return head, False
-        return (head, True) if checkpoints.compacted else (None, False)
+        return (head, True) if checkpoints.retention.compacted else (None, False)
 
 
 class _Barrier:

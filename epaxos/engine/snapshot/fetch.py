@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
 
+from epaxos.engine.alarms import Sleeper
 from epaxos.engine.snapshot.parts import SEAL_BYTES, checksum, seal
 from epaxos.engine.snapshot.store import Head
 from epaxos.ids import PeerId
@@ -146,7 +147,7 @@ class Transfer:
         return memory if is_sound else None
 
 
-class SnapshotFetcher:
+class SnapshotFetcher(Sleeper):
     """The search for a source, and the transfer from it."""
 
     def __init__(self) -> None:

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from epaxos.engine.alarms import Sleeper
 from epaxos.engine.apply.applied_log import APPLIED, CUT, RESULTS
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.history import EpochLog
@@ -50,7 +51,7 @@ Covers = Callable[[CheckpointPosition], bool]
 """Tells whether compaction up to a checkpoint makes a certain record garbage."""
 
 
-class Repair:
+class Repair(Sleeper):
     """The damaged records of one replica, from their finding until neither a restart nor a peer would read them."""
 
     def __init__(
@@ -96,7 +97,7 @@ class Repair:
         """
         checkpoints = self._checkpoints
         if checkpoints.number == self._scrubbed_at and self._can_propose:
-            checkpoints.is_wanted = True
+            checkpoints.schedule.is_wanted = True
         self._scrubbed_at = checkpoints.number
 
     def step(self, now_us: int) -> Submit | None:
@@ -107,7 +108,7 @@ class Repair:
         """
         checkpoints = self._checkpoints
         covering = {key: self._first_covering(key) for key in self.pending}
-        checkpoints.compact_to = max(filter(None, covering.values()), default=0)
+        checkpoints.retention.compact_to = max(filter(None, covering.values()), default=0)
         self._transfer.tidy(now_us)
         for key, scc in list(self.pending.items()):
             if scc == NEVER and self._is_garbage(key):
@@ -116,12 +117,12 @@ class Repair:
                 self._end(key)
         self.wake_us = now_us + STEP_US if self.pending else NEVER
         if not self.pending:
-            checkpoints.compact_to = 0
+            checkpoints.retention.compact_to = 0
         self._offer_snapshot(now_us, covering)
         if now_us < self._ask_us or not self._can_propose:
             return None
         if any(self._lacks_checkpoint(key, covering[key]) for key in self.pending):
-            checkpoints.is_wanted = True
+            checkpoints.schedule.is_wanted = True
             self._ask_later(now_us)
         elif any(self._applier.sccs < scc < NEVER for scc in self.pending.values()):
             self._ask_later(now_us)
@@ -173,7 +174,7 @@ class Repair:
         if (number := snapshot_of(key)) is not None:
             return number < min((head.number for head in checkpoints.snapshots.heads), default=0)
         covering = self._first_covering(key)
-        return covering is not None and covering <= checkpoints.compacted
+        return covering is not None and covering <= checkpoints.retention.compacted
 
     def _first_covering(self, key: bytes) -> int | None:
         """Return the first checkpoint after a record of the log. Later ones stay, for consumers and absent peers."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from epaxos.engine.alarms import Sleeper
 from epaxos.engine.submission import HurrySnapshot
 from epaxos.protocols.interface import NEVER
 
@@ -28,7 +29,7 @@ TURN_BYTES_MAX: Final = 8 << 20
 """The most bytes that one turn writes to keep up with `LEAD`."""
 
 
-class Pace:
+class Pace(Sleeper):
     """Decides how much of a snapshot each turn writes."""
 
     def __init__(self, step_bytes: int) -> None:

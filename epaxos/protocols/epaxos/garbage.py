@@ -34,7 +34,7 @@ from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
 from epaxos.protocols.epaxos.instance import Instance, Phase, record_key
 from epaxos.protocols.epaxos.messages import Recover
 from epaxos.protocols.epaxos.state import State
-from epaxos.protocols.interface import Save
+from epaxos.protocols.interface import Save, SaveSeq
 from epaxos.storage.damage import newer
 
 KEY: Final = b"f"
@@ -172,7 +172,7 @@ class GarbageCollector:
 
     def _save(self, drops: tuple[bytes, ...], *, urgent: bool = False) -> None:
         state = self.state
-        state.write_seq += 1
+        state.write_seq = SaveSeq(state.write_seq + 1)
         record = cbor.dumps([VERSION, state.collected, self._saved, self._erased])
         state.effects.append(Save(puts=((KEY, record),), drops=drops, write_seq=state.write_seq, urgent=urgent))
 

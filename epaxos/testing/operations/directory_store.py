@@ -14,7 +14,7 @@ from pathlib import Path
 import lmdb
 
 from epaxos.storage.crash_recovery import commit_all
-from epaxos.storage.interface import WriteBatch
+from epaxos.storage.interface import BatchSeq, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, spoiled
 from epaxos.storage.stages import POSITION
@@ -33,7 +33,7 @@ class DirectoryStore(VirtualStore):
         with closing(StoredRecords(path)) as stored:
             self._loaded, reached = dict(stored.scan(b"", END_OF_KEYS)), stored.reached
         disk = MemoryDisk()
-        disk.write(WriteBatch(tuple(self._loaded.items()), (), 1))
+        disk.write(WriteBatch(tuple(self._loaded.items()), (), BatchSeq(1)))
         super().__init__(self._process.host.drive, disk.crash(keep=1), map_bytes)
         self._earlier = reached - self._disk.reached
         """The commits of the directory that the disk in memory has not counted."""

@@ -92,7 +92,7 @@ def show(narrator: Narrator, words: Words) -> Iterator[str]:
             checkpoints = site.engine.checkpoints
             held = " ".join(str(head.number) for head in checkpoints.snapshots.heads)
             yield (
-                f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}} compacted={checkpoints.compacted}"
-                f" incarnation={site.incarnation}{' fetching' * checkpoints.needs_snapshot}"
-                f"{' damaged' * bool(site.engine.repair.pending)}"
+                f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}}"
+                f" compacted={checkpoints.retention.compacted} incarnation={site.incarnation}"
+                f"{' fetching' * checkpoints.needs_snapshot}{' damaged' * bool(site.engine.repair.pending)}"
             )

@@ -27,6 +27,7 @@ from epaxos.engine.submission import (
     Scrubbed,
     StaleRead,
     Submit,
+    Synced,
     Version,
 )
 from epaxos.engine.turn import Input
@@ -34,7 +35,7 @@ from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import PROBE
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
-from epaxos.protocols.interface import Durable, Heard, Now, PeerDown, PeerUp, Receive, Rtt, Timer
+from epaxos.protocols.interface import Heard, Now, PeerDown, PeerUp, Receive, Rtt, Timer
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing import events
 from epaxos.testing.byhand import START_US
@@ -105,7 +106,7 @@ class Tape:
         Writes that were synced without the replica having noticed are kept as well.
         """
         waiting = self._waiting.pop(me, ())
-        durable = max((item.mark for item in waiting if isinstance(item, Durable)), default=self._durable[me])
+        durable = max((item.batch_seq for item in waiting if isinstance(item, Synced)), default=self._durable[me])
         self.events.append(events.Crash(me, keep + durable - self._durable[me]))
 
     def _events_of(self, me: ReplicaId, item: Input) -> Iterator[Event]:  # noqa: C901  # one case for each input
@@ -121,8 +122,8 @@ class Tape:
                 yield events.Submit(me, number, packed, count, connection_id, timeout_us)
             case Cancel(waiter, only):
                 yield events.Cancel(me, self._number(waiter), only)
-            case Durable(mark=write_seq):
-                write_batches, self._durable[me] = write_seq - self._durable[me], write_seq
+            case Synced(batch_seq):
+                write_batches, self._durable[me] = batch_seq - self._durable[me], batch_seq
                 if write_batches:
                     yield events.Sync(me, write_batches)
             case Backlog(percent):

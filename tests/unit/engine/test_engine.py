@@ -114,6 +114,14 @@ def test_nothing_leaves_before_it_is_durable() -> None:
     assert rig.puppet.of(Durable) == [Durable(mark=1)]
 
 
+def test_a_driver_of_an_earlier_release_may_report_a_sync_as_durable() -> None:
+    rig = Rig()
+    rig.does(Start, Save(puts=((b"x", b"1"),), write_seq=7))
+    rig.turn()
+    rig.turn(Durable(mark=rig.disk.sync()))
+    assert rig.puppet.of(Durable) == [Durable(mark=7)]
+
+
 def test_timers_wake_the_protocol_once() -> None:
     rig = Rig()
     rig.does(Start, SetTimer(timer="a", at_us=50), SetTimer(timer="b", at_us=20), SetTimer(timer="c", at_us=10))

@@ -1,0 +1,138 @@
+"""Retention: how much of the log and which snapshots a replica keeps, once a newer snapshot covers them.
+
+The instances before a checkpoint leave the memory first (`GarbageCollect`), and the disk later (`Compact`). In between,
+consumers of the log may read them (`limits.log_bytes`), and a replica that is away may ask for them
+(`limits.away_bytes`). A *pin* keeps a snapshot and the log after it for a peer that is fetching them, or for a backup.
+
+The log is never compacted beyond the oldest snapshot on this replica's own disk. Say that A and B have snapshot 7, and
+C is still writing it. If C compacted up to 7 and crashed, it would load snapshot 6, and lack the commands after it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from epaxos.engine.apply.applied_log import Gone
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.batching.pressure import Pressure, pressure
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.position import CheckpointPosition
+from epaxos.engine.snapshot.agreement import Agreement
+from epaxos.engine.snapshot.pins import Pins
+from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.submission import Limits
+from epaxos.protocols.interface import Compact, GarbageCollect
+from epaxos.storage.interface import FreeSpace
+
+PINNED_BYTES: Final = 1 << 30
+"""A pin retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
+POSITIONS_MAX: Final = 10_000
+"""The log is retained for at most this many checkpoints, however small it is. Every snapshot lists their positions."""
+COMPACTED_SINCE: Final = 2
+"""The first cluster version that compacts the log. 0.1.0 cannot start on a part of it, nor fetch a snapshot."""
+
+
+class Positions(deque[CheckpointPosition]):
+    """The executed checkpoints from the point of compaction on, oldest first. The newest one always stays."""
+
+    @property
+    def number(self) -> int:
+        """The number of the last checkpoint that this replica has executed, or 0."""
+        return self[-1].number if self else 0
+
+
+class Retention:
+    """Decides how far the log is garbage-collected and compacted, and when the older snapshot is deleted."""
+
+    def __init__(
+        self,
+        epoch_log: EpochLog,
+        limits: Limits,
+        applier: Applier,
+        snapshots: Snapshots,
+        positions: Positions,
+        agreement: Agreement,
+    ) -> None:
+        self._epoch_log = epoch_log
+        self._limits = limits
+        self._applier = applier
+        self._snapshots = snapshots
+        self._positions = positions
+        self._agreement = agreement
+        self._collected = 0
+        """The number of the checkpoint up to which the protocol was told to garbage-collect."""
+        self.compacted = 0
+        """The checkpoint up to which the log is compacted."""
+        self.compact_to = 0
+        """The log up to this checkpoint has a damaged record, so the limits do not retain it (`repair.py`)."""
+        self.snapshot_pins = Pins()
+        """The pins of the snapshots that peers or backups are fetching."""
+        self.log_pins = Pins()
+        """The pins of the log: each names the checkpoint after which a peer or a backup needs it."""
+
+    def outdated(self, now_us: int, free_space: FreeSpace, version: int) -> Iterator[GarbageCollect | Compact]:
+        """Yield the events that let the protocol garbage-collect and compact as far as is safe now.
+
+        An instance is garbage-collected only once a majority has a snapshot with it, and this replica has executed that
+        checkpoint. Say that all dropped it when A alone had the snapshot, and A died. C, which was away, would find
+        neither the instance nor a state with it, and an acknowledged write would be lost (D8).
+
+        This also deletes the applied records up to the same point, and the older snapshot once it is not needed.
+        """
+        heads, confirmed = self._snapshots.heads, self._agreement.confirmed()
+        if (
+            len(heads) > 1
+            and confirmed is heads[-1]
+            and heads[0].number not in self._pinned(self.snapshot_pins, now_us, free_space)
+        ):
+            self._snapshots.drop(heads[0])
+        common = self._agreement.holders.common()
+        collectable = [position for position in self._positions if position.number <= common]
+        if collectable and collectable[-1].number > self._collected and self._epoch_log.is_present(collectable[-1]):
+            self._collected = collectable[-1].number
+            yield GarbageCollect(low_watermark=collectable[-1].low_watermark)
+        if confirmed is None or version < COMPACTED_SINCE:
+            return
+        position = self._compactable(
+            collectable, min([heads[0].number, *self._pinned(self.log_pins, now_us, free_space)])
+        )
+        if position is not None and position.number > self.compacted:
+            self.compacted = position.number
+            while self._positions[0].number < position.number:
+                self._positions.popleft()
+            self._applier.executed.compact(Gone(position.sccs, position.cursor))
+            if self._epoch_log.is_present(position):
+                yield Compact(low_watermark=position.low_watermark)
+
+    def _pinned(self, pins: Pins, now_us: int, free_space: FreeSpace) -> list[int]:
+        """Return the pinned checkpoints that the disk can afford.
+
+        A peer that fetches slowly must not fill this disk, and make this replica refuse its clients' writes. It then
+        has to start over with a newer snapshot.
+        """
+        pins.expire(now_us)
+        if pressure(free_space, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
+            return []
+        most_bytes = self._limits.away_bytes + max(PINNED_BYTES, 2 * self._snapshots.size_bytes)
+        logged_at = {0: 0} | {position.number: position.logged_bytes for position in self._positions}
+        logged_bytes = self._applier.logged_bytes
+        return [
+            number
+            for number in pins.numbers()
+            if number >= self.compacted and logged_bytes - logged_at.get(number, logged_bytes) <= most_bytes
+        ]
+
+    def _compactable(self, collectable: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
+        """Return the newest checkpoint of these, up to number `upto`, whose records the limits do not retain."""
+        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._agreement.holders.numbers), None
+        oldest = self._positions.number - POSITIONS_MAX
+        for position in collectable:
+            room_bytes = self._limits.log_bytes
+            if position.number > everywhere:
+                room_bytes = max(room_bytes, self._limits.away_bytes)
+            is_old = position.logged_bytes <= logged_bytes - room_bytes or position.number <= oldest
+            if position.number <= upto and (is_old or position.number <= self.compact_to):
+                found = position
+        return found

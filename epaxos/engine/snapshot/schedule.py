@@ -1,0 +1,169 @@
+"""The schedule of checkpoints: when this replica proposes one, so that all take a snapshot and can compact the log.
+
+One is due when the log has grown by `limits.checkpoint_bytes` since the last, or by the size of the last snapshot if
+that is more. So a state of 10 GB is not written again for every 32 MB of commands. Large commands get a longer
+interval, since a restart replays them faster. The key-value machine also gets one by time: soon after half of its keys
+have gone, and `OLDEST_US` after any command that no snapshot has, so that deleted values leave the disk.
+
+All replicas see the log grow alike. If A, B and C proposed at the same size, they would cause three checkpoints at
+once. So they take turns: A is first for one checkpoint and B for the next, and the others wait for more growth. If A is
+down, B proposes a quarter of an interval later. A wrong time costs disk or latency, never safety.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from epaxos.engine.alarms import Sleeper
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.snapshot.retention import Positions
+from epaxos.engine.snapshot.store import Head, Snapshots
+from epaxos.engine.submission import DEFAULT_LIMITS, Limits
+from epaxos.ids import Lane
+from epaxos.protocols.interface import NEVER
+
+RANKS: Final = 4
+"""A replica waits for 1/RANKS of an interval longer for each replica that comes before it in the rotation."""
+LARGE_BYTES: Final = 512
+"""Commands of this size on average are replayed several times as fast as small ones, byte for byte."""
+LARGE_SNAPSHOTS: Final = 8
+"""With large commands, the log may grow to this many times the snapshot's size between two checkpoints."""
+LARGE_INTERVAL_BYTES: Final = 1 << 27
+"""The bound on that longer interval. Neither applies if `limits.checkpoint_bytes` is below its default."""
+STALE_SHARE: Final = 8
+"""A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`."""
+OLDEST_US: Final = 3_600_000_000
+"""A checkpoint follows this long after a command of the key-value machine, however little the log has grown."""
+SOON_US: Final = 2_000_000
+"""The wait for a checkpoint after half of the keys have gone. Each replica before this one in the rotation adds as
+much, here and to `OLDEST_US`."""
+RETRY_US: Final = 60_000_000
+"""A checkpoint that was due by time is proposed again if none has executed after this long."""
+
+
+def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: bool) -> int:
+    """Return how much the log grows between two checkpoints, with small or with large commands."""
+    is_spaced = are_large and checkpoint_bytes >= DEFAULT_LIMITS.checkpoint_bytes
+    spaced_bytes = min(LARGE_INTERVAL_BYTES, LARGE_SNAPSHOTS * snapshot_bytes) if is_spaced else 0
+    return max(checkpoint_bytes, snapshot_bytes, spaced_bytes)
+
+
+class Schedule(Sleeper):
+    """Decides when this replica proposes a checkpoint. At `wake_us` one is due by time.
+
+    Only a new snapshot resets that time: a checkpoint that gets none here removes nothing from the disk.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        applier: Applier,
+        snapshots: Snapshots,
+        positions: Positions,
+        *,
+        lags: Callable[[], bool],
+        needs_snapshot: Callable[[], bool],
+    ) -> None:
+        """A replica that `lags` has a peer's checkpoint still to execute. One that `needs_snapshot` can write none."""
+        self._limits = limits
+        self._applier = applier
+        self._snapshots = snapshots
+        self._positions = positions
+        self._lags = lags
+        self._needs_snapshot = needs_snapshot
+        self._me: Lane | None = None
+        self._n = 1
+        self.is_wanted = False
+        """True if a checkpoint is due because a peer or a repair waits for a new snapshot."""
+        self._proposed_bytes = 0
+        """The size of the log when this replica last proposed a checkpoint, or 0 if one has executed since."""
+        self._frozen_keys = 0
+        """The number of keys in the snapshot that was last loaded or begun."""
+
+    def enter(self, lane: Lane | None, n: int) -> None:
+        """Begin an epoch of `n` voters. A learner has no lane, and proposes nothing."""
+        self._me, self._n = lane, n
+
+    def on_executed(self) -> None:
+        """Record that a checkpoint has executed, whichever replica has proposed it."""
+        self._proposed_bytes, self.is_wanted = 0, False
+
+    def on_snapshot(self) -> None:
+        """Record that the present state is that of a snapshot, which was just loaded or begun."""
+        self._frozen_keys, self.wake_us = self._applier.count_keys() or 0, NEVER
+
+    def take_due(self, now_us: int) -> bool:
+        """Return True if the caller must propose a checkpoint now, and count that as proposed.
+
+        Call it after commands have executed, while `is_wanted`, and at `wake_us`.
+        """
+        if self._me is None:
+            self.wake_us = NEVER
+            return False
+        if self.wake_us <= now_us:
+            self._end_wait(now_us)
+        self.watch(now_us)
+        since_bytes = self._proposed_bytes or (self._positions[-1].logged_bytes if self._positions else 0)
+        if self._applier.logged_bytes - since_bytes < self._limits.checkpoint_bytes and not self.is_wanted:
+            return False
+        interval = self._interval_bytes()
+        due_bytes = since_bytes + interval
+        if not self._proposed_bytes:  # otherwise that one became a NOP, or is still under way
+            due_bytes += self._rank * interval // RANKS
+        if not self.is_wanted and (self._applier.logged_bytes < due_bytes or self._lags()):
+            return False
+        self.is_wanted = False
+        self._proposed_bytes = self._applier.logged_bytes
+        return True
+
+    @property
+    def _rank(self) -> int:
+        """The number of voters that come before this one in the rotation of proposers."""
+        return ((self._me or 0) - self._positions.number) % self._n
+
+    @property
+    def _is_saved(self) -> bool:
+        """True if no command has executed since the newest snapshot."""
+        return self._applier.commands == (self._snapshots.heads[-1].commands if self._snapshots.heads else 0)
+
+    def watch(self, now_us: int) -> None:
+        """Set the time of the next checkpoint, by the commands that have executed since the last snapshot.
+
+        Say that a million keys expire. That adds little to the log, so by its growth alone the snapshot would keep
+        them on the disk for ever. Each such checkpoint halves the number to compare with, so keys that come and go
+        cause only a few.
+        """
+        keys = self._applier.count_keys()
+        if keys is None:
+            return
+        is_halved = 2 * keys < self._frozen_keys and self._snapshots.size_bytes > self._limits.checkpoint_bytes
+        if is_halved and not self._proposed_bytes:
+            self.wake_us = min(self.wake_us, now_us + (1 + self._rank) * SOON_US)
+        elif self.wake_us == NEVER and not self._is_saved:
+            self.wake_us = now_us + OLDEST_US + self._rank * SOON_US
+
+    def _end_wait(self, now_us: int) -> None:
+        """Want the checkpoint whose time has come. It waits while it would get no snapshot here."""
+        if self._snapshots.is_busy or self._needs_snapshot():
+            self.wake_us = now_us + SOON_US
+        elif self._is_saved:
+            self.wake_us = NEVER
+        else:
+            self.is_wanted, self.wake_us = True, now_us + RETRY_US
+
+    def _interval_bytes(self) -> int:
+        head = self._snapshots.head
+        if head is None:
+            return self._limits.checkpoint_bytes
+        commands = self._applier.commands - head.commands
+        are_large = self._applier.logged_bytes - head.positions[-1].logged_bytes >= LARGE_BYTES * commands
+        return interval_bytes(self._limits.checkpoint_bytes, head.size_bytes, are_large=are_large)
+
+    def refresh(self, head: Head) -> bool:
+        """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""
+        after_bytes = self._applier.logged_bytes - head.positions[-1].logged_bytes
+        if after_bytes <= max(self._limits.checkpoint_bytes, head.size_bytes // STALE_SHARE):
+            return False
+        self.is_wanted = not self._snapshots.is_busy
+        return self.is_wanted or self._snapshots.is_writing or head is not self._snapshots.head

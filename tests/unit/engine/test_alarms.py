@@ -1,0 +1,22 @@
+"""The earliest wake time follows every move of a part, and no part of an engine is left out of it."""
+
+from __future__ import annotations
+
+from random import Random
+
+from epaxos.engine.alarms import Alarms, Sleeper
+from epaxos.protocols.interface import NEVER
+from epaxos.testing.byhand import ByHand
+
+
+def test_the_next_time_is_the_earliest_after_any_moves() -> None:
+    rng, parts = Random(0), [Sleeper() for _ in range(3)]
+    alarms = Alarms(*parts)
+    for _ in range(300):
+        rng.choice(parts).wake_us = rng.choice((1, 2, 3, NEVER))
+        assert alarms.next_us == min(part.wake_us for part in parts)
+
+
+def test_an_engine_has_an_alarm_for_every_kind_of_sleeper() -> None:
+    sleepers = ByHand(1).sites[0].engine._alarms.sleepers
+    assert set(map(type, sleepers)) == set(Sleeper.__subclasses__())
