@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from epaxos.bench.harness.virtual import SECOND_US, Asked, VirtualBench
-from epaxos.client.failover import PATIENCE_S, SUSPECT_S
+from epaxos.client.failover import PROBE_TIMEOUT_S, SUSPECT_S
 from epaxos.ids import ReplicaId
 from epaxos.topology import Matrix
 
-LEAVE_US: Final = round((SUSPECT_S + PATIENCE_S) * SECOND_US)
+LEAVE_US: Final = round((SUSPECT_S + PROBE_TIMEOUT_S) * SECOND_US)
 """The least time after which the native client leaves a silent replica."""
 
 

@@ -73,5 +73,5 @@ PARTS: Final = {
 GROUPS: Final = {
     "real": [name for name, part in PARTS.items() if part.is_real],
     "virtual": [name for name, part in PARTS.items() if not part.is_real],
-    "unclean": ["links", "burst"],
+    "lossy": ["links", "burst"],
 }

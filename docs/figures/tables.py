@@ -74,7 +74,7 @@ def duels(result: Result) -> Pieces:
         yield f"Answered locally: {', '.join(shares)}."
 
 
-def unclean(results: Sequence[Result]) -> tuple[Table, str]:
+def lossy(results: Sequence[Result]) -> tuple[Table, str]:
     """Return a row for each network and workload, with EPaxos beside Raft, and how they were measured."""
 
     def figures(cell: Result) -> list[str]:

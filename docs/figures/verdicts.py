@@ -20,10 +20,10 @@ _FIGURES: Final = {"p50": "median", "p99": "p99"}
 _FAULTS: Final = {"death": "dies", "slow-disk": "has a slow disk"}
 _ROLES: Final = {
     "leader, member": "The leader's site",
-    "follower, member": "A follower in the core",
-    "follower, outsider": "A follower outside the core",
+    "follower, member": "A follower in the fixed quorum",
+    "follower, outsider": "A follower outside the fixed quorum",
 }
-_UNCLEAN: Final = {
+_LOSSY: Final = {
     "1 % loss, few conflicts": "2 % conflicts, loss=1%",
     "1 % loss, one key": "100 % conflicts, loss=1%",
     "Jitter, one key": "100 % conflicts, jitter=20ms",
@@ -75,9 +75,9 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "Local reads", "local-reads", _duel(results["local"], "reads")
     yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
     yield "Disks that stall, with conflicts", "cloud-disks", _duel(results["disks"], "writes")
-    for title, load in _UNCLEAN.items():
-        yield title, "unclean-networks", _duel(results["links"], "writes", load)
-    yield "A burst on narrow links", "unclean-networks", _duel(results["burst"], "writes")
+    for title, load in _LOSSY.items():
+        yield title, "lossy-networks", _duel(results["links"], "writes", load)
+    yield "A burst on narrow links", "lossy-networks", _duel(results["burst"], "writes")
     for load, fault in _FAULTS.items():
         for role, victim in _ROLES.items():
             yield f"{victim} {fault}", "faults", longest_waits(results["faults"], load, role)

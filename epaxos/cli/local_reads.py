@@ -1,4 +1,4 @@
-"""`epaxos local-reads`: show the lease table with the state of each holder, or have a voter change it."""
+"""`epaxos local-reads`: show the lease table with the state of each leaseholder, or have a voter change it."""
 
 from __future__ import annotations
 

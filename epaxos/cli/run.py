@@ -16,7 +16,7 @@ from epaxos.runtime.bridge import Bridge
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.runtime.signal import Signal
 
-PATIENCE_S: Final = 15.0
+STOP_TIMEOUT_S: Final = 15.0
 """A stop does not wait for a call that has run this long. It is half of the `stop_timeout_s` of `replicate`."""
 _ENDING: Final = (signal.SIGINT, signal.SIGTERM)
 
@@ -66,6 +66,6 @@ def serve(
             stack.callback(signal.signal, each, signal.signal(each, on_signal))
         bridge.start()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # see `cli.main`
-        bridge.join(PATIENCE_S)
+        bridge.join(STOP_TIMEOUT_S)
     if bridge.failure is not None:
         raise bridge.failure

@@ -20,7 +20,7 @@ SUSPECT_S: Final = 0.5
 """The silence after which a replica that owes a reply is probed."""
 HEAD_START_S: Final = 0.5
 """How long only the suspect is probed. A healthy one answers sooner, so that other replicas are not disturbed."""
-PATIENCE_S: Final = 1.0
+PROBE_TIMEOUT_S: Final = 1.0
 """The least time that the suspect gets for its probe. It also gets twice the time that another replica needed."""
 PAUSE_S: Final = 0.5
 """The pause between two rounds of probes."""
@@ -66,7 +66,7 @@ async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], o
         links.append(link)
         if verdict == Verdict():
             verdict = Verdict(better=link)
-            nursery.cancel_scope.deadline = began_s + max(PATIENCE_S, 2 * (trio.current_time() - asked_s))
+            nursery.cancel_scope.deadline = began_s + max(PROBE_TIMEOUT_S, 2 * (trio.current_time() - asked_s))
 
     async def is_alive() -> bool:
         try:

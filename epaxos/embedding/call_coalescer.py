@@ -81,7 +81,7 @@ class CallCoalescer(abc.ABC):
         self.caller = caller
         self._bytes_max = min(BYTES_MAX, caller.replica.config.limits.batch_bytes // 2)
         self._lease_group = caller.replica.dispatcher.lease_group
-        """A command is local only if all its reads are, and it waits for the holders of all its writes."""
+        """A command is local only if all its reads are, and it waits for the leaseholders of all its writes."""
         self._queued: list[tuple[bytes, list[bytes], bool, _Future]] = []
         self._in_flight: set[bytes] = set()
         """Keys of unanswered writes. Calls on them may have to wait, so they share no command with other calls."""

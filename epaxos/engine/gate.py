@@ -26,11 +26,11 @@ from epaxos.storage.interface import BatchSeq, WriteBatch
 class Gate:
     """Gathers records into write batches, and holds effects until the records that they depend on are durable."""
 
-    def __init__(self, lazy_us: int, patience_us: int = 0) -> None:
+    def __init__(self, lazy_us: int, linger_us: int = 0) -> None:
         self.wake_us = NEVER
         """The time by which lazy records, for which no effect waits, must be written. NEVER if there are none."""
         self._lazy_us = lazy_us
-        self._patience_us = patience_us
+        self._linger_us = linger_us
         self.records: dict[bytes, bytes | None] = {}
         """The records of the next write batch. A value of None deletes the key."""
         self._urgent = False
@@ -105,7 +105,7 @@ class Gate:
     def wait(self, effect: Send, now_us: int) -> None:
         """Hold a piggybacked message until another message leaves, at most for `limits.patience_us`."""
         self.piggybacked.append(effect)
-        self.leave_us = min(self.leave_us, now_us + self._patience_us)
+        self.leave_us = min(self.leave_us, now_us + self._linger_us)
 
     def leave(self) -> list[Send]:
         """Remove and return the piggybacked messages."""

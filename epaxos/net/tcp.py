@@ -166,7 +166,7 @@ async def listen_on(address: Address, log: Log | None = None) -> Sequence[trio.S
     async def listen() -> list[trio.SocketListener]:
         return _listen(await _bind(address))
 
-    return await _patiently(listen, address, log)
+    return await _with_retries(listen, address, log)
 
 
 @asynccontextmanager
@@ -176,7 +176,7 @@ async def reserve(address: Address, log: Log) -> AsyncIterator[Callable[[], Sequ
     The block gets a function that begins to listen. Until that call the kernel refuses connections, so that clients
     fail over at once from a replica that is too busy to answer them.
     """
-    sockets = await _patiently(lambda: _bind(address), address, log)
+    sockets = await _with_retries(lambda: _bind(address), address, log)
 
     def listen() -> list[trio.SocketListener]:
         try:
@@ -190,7 +190,7 @@ async def reserve(address: Address, log: Log) -> AsyncIterator[Callable[[], Sequ
         yield listen
 
 
-async def _patiently(attempt: Callable[[], Awaitable[_T]], address: Address, log: Log | None) -> _T:
+async def _with_retries(attempt: Callable[[], Awaitable[_T]], address: Address, log: Log | None) -> _T:
     """Repeat an attempt to take `address` while it fails for a reason that may pass. See `listen_on`."""
     began_s = trio.current_time()
     is_logged = False

@@ -74,13 +74,13 @@ class Bridge(Generic[R]):
         self._is_ending = True
         self.soon(lambda: self._scope.cancel())
 
-    def join(self, patience_s: float = math.inf) -> None:
+    def join(self, call_timeout_s: float = math.inf) -> None:
         """Return when the thread has ended. A forked child has none.
 
-        After `end`, raise MachineError if a call of the program has kept the thread for `patience_s`.
+        After `end`, raise MachineError if a call of the program has kept the thread for `call_timeout_s`.
         """
         while not self.is_forked and self._thread.is_alive():
-            if self._is_ending and (call := long_call(self._thread.ident, patience_s)):
+            if self._is_ending and (call := long_call(self._thread.ident, call_timeout_s)):
                 raise MachineError(f"the {self._noun} cannot stop, since {call}. {RUNAWAY_ADVICE}")
             self._thread.join(LOOK_S)
 

@@ -23,7 +23,7 @@ from tests.support.fake_replica import request
 
 pytestmark = pytest.mark.trio
 
-PATIENCE_US = 1_000
+RETRY_US = 1_000
 """How long a replica may keep a decision for the next message to a peer (`limits.patience_us`)."""
 
 
@@ -112,7 +112,7 @@ async def test_a_message_takes_one_commit_and_one_way_to_every_site(autojump_clo
             assert await place.client(publisher).ask("publish news hello") == 1
         for site in matrix.sites:
             way_us = 0 if site == publisher else matrix.one_way_us(publisher, site)
-            assert arrived_us[site] <= epaxos_fast_us(matrix, publisher) + way_us + PATIENCE_US, (publisher, site)
+            assert arrived_us[site] <= epaxos_fast_us(matrix, publisher) + way_us + RETRY_US, (publisher, site)
 
 
 TOLD = pytest.mark.parametrize(

@@ -55,16 +55,16 @@ def local_reads(context: click.Context, /, config_path: str, overrides: Sequence
     "--lease-ms",
     type=int,
     metavar="MS",
-    help="The length of the leases of all prefixes, and the longest wait of a write for a dead holder "
+    help="The length of the leases of all prefixes, and the longest wait of a write for a dead leaseholder "
     "(default: unchanged; at first 1000, or 4.5 of the longest round trips if that is more).",
 )
 @dry_run_option
 @client_options
 @json_option
 def add(prefixes: tuple[str, ...], holders: tuple[str, ...], lease_ms: int | None, **options: Any) -> None:
-    """Read the keys under each PREFIX locally. Their writes then wait for the farthest holder.
+    """Read the keys under each PREFIX locally. Their writes then wait for the farthest leaseholder.
 
-    The empty prefix '' covers all keys. A prefix that is there already gets the new holders.
+    The empty prefix '' covers all keys. A prefix that is there already gets the new leaseholders.
 
     Warning: safety then depends on the rates of clocks, which must be right within 14 %. A holder in a virtual machine
     that is paused or migrated with its clocks stopped can serve stale reads for up to 3/4 of a lease afterwards. Do

@@ -106,7 +106,7 @@ class LeaseTable(NamedTuple):
         if not LEASE_MIN_US <= self.lease_us <= LEASE_MAX_US:
             return f"a lease lasts {LEASE_MIN_US // 1_000} to {LEASE_MAX_US // 1_000} ms, not {self.lease_us / 1_000:g}"
         if len({row.prefix for row in self.prefixes}) < len(self.prefixes):
-            return "a prefix is named twice: name it once, with all its holders"
+            return "a prefix is named twice: name it once, with all its leaseholders"
         earlier = {} if before is None else dict(before.prefixes)
         for prefix, holders in self.prefixes:
             if len(prefix) > PREFIX_BYTES_MAX:

@@ -23,7 +23,7 @@ from epaxos.engine.epochs.segment import LogSegment, decoding
 from epaxos.engine.learner.serve import HOLD_US, Answer
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.fetch import PATIENCE_US_MAX, POLL_US, SLACK_US
+from epaxos.engine.snapshot.fetch import RETRY_US_MAX, POLL_US, SLACK_US
 from epaxos.engine.snapshot.parts import checksum
 from epaxos.errors import ProtocolError
 from epaxos.ids import PeerId
@@ -31,7 +31,7 @@ from epaxos.limits import InternalLimits
 from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note, Now
 
-PATIENCE_US: Final = HOLD_US + 300_000
+RETRY_US: Final = HOLD_US + 300_000
 """A source is silent after this time and two round trips. It doubles with each silence in a row."""
 IDLE_US: Final = 1_000_000
 """Another source is tried after this time without a new SCC: this one may be cut off from the rest."""
@@ -94,7 +94,7 @@ class PullClient:
         """The time at which the source last had new SCCs, or was changed."""
         self._window = 4 * self._limits.pull_part_bytes
         """The bytes that the source may send for the next request."""
-        self._patience_us = PATIENCE_US
+        self._retry_us = RETRY_US
 
     def enter(self) -> None:
         """Begin an epoch."""
@@ -112,7 +112,7 @@ class PullClient:
         if request is not None:
             self._leave(request.source)
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
-            self._patience_us = min(2 * self._patience_us, PATIENCE_US_MAX)
+            self._retry_us = min(2 * self._retry_us, RETRY_US_MAX)
         fetcher = self._checkpoints.fetcher
         if not sources or (fetcher.source is not None and not fetcher.is_stalled(now_us)):
             return NEVER
@@ -166,7 +166,7 @@ class PullClient:
         self._await(request)
 
     def _await(self, request: _Request) -> None:
-        self._due_us = self._out.now.mono_us + self._patience_us + 2 * self._rtt_us(request.source)
+        self._due_us = self._out.now.mono_us + self._retry_us + 2 * self._rtt_us(request.source)
 
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
         """Return the answer that this message completes. The caller must apply or stage it."""
@@ -208,7 +208,7 @@ class PullClient:
             self._leave(request.source)
             return None
         now_us, source, asked = self._out.now.mono_us, request.source, request.asked
-        self._request, self._due_us, self._patience_us = None, 0, PATIENCE_US
+        self._request, self._due_us, self._retry_us = None, 0, RETRY_US
         self._through[source], self.behind = answer.through, answer.behind
         answered_us = min(now_us, asked.mono_us + answer.held_us)
         if now_us - answered_us > 2 * (self._rtt_us(source) + SLACK_US):

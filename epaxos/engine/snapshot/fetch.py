@@ -34,9 +34,9 @@ SLACK_US: Final = 50_000
 """Added to the period of the window, for the turns and syncs of both ends."""
 POLL_US: Final = 1_000_000
 """The time between two requests for an offer."""
-PATIENCE_US: Final = 2_000_000
-"""A request is repeated after this time without a part, or twice the last latency, up to `PATIENCE_US_MAX`."""
-PATIENCE_US_MAX: Final = 8_000_000
+RETRY_US: Final = 2_000_000
+"""A request is repeated after this time without a part, or twice the last latency, up to `RETRY_US_MAX`."""
+RETRY_US_MAX: Final = 8_000_000
 REORDER_US: Final = 500_000
 """A part is lost if one arrives that was requested this much later."""
 LOYALTY_US_MAX: Final = 30_000_000
@@ -175,17 +175,17 @@ class SnapshotFetcher(Sleeper):
         self._polls += 1
         if self.transfer is None:
             self.source = peer
-        self.wake_us = now_us + self._patience_us()
+        self.wake_us = now_us + self._retry_us()
         return [*found, (peer, Fetch(number=0, part=0))]
 
-    def _patience_us(self) -> int:
+    def _retry_us(self) -> int:
         if self.transfer is None:
             return POLL_US
-        return min(max(PATIENCE_US, 2 * self.transfer.latency_us), PATIENCE_US_MAX)
+        return min(max(RETRY_US, 2 * self.transfer.latency_us), RETRY_US_MAX)
 
     def is_stalled(self, now_us: int) -> bool:
         """True if several requests in a row were not answered."""
-        return now_us - self.received_us >= PATIENCE_US + self._patience_us()
+        return now_us - self.received_us >= RETRY_US + self._retry_us()
 
     def accepts(self, peer: PeerId, head: Head, now_us: int) -> bool:
         """Consider an offer. Return True if it should replace the transfer, or there is none."""
@@ -195,7 +195,7 @@ class SnapshotFetcher(Sleeper):
             return False
         self._rival_us = min(self._rival_us, now_us)
         return now_us - self._rival_us >= min(
-            max(PATIENCE_US, self.received_us - self.transfer.began_us), LOYALTY_US_MAX
+            max(RETRY_US, self.received_us - self.transfer.began_us), LOYALTY_US_MAX
         )
 
     def proceed(self, now_us: int, unsynced_bytes: int) -> Requests:
@@ -203,7 +203,7 @@ class SnapshotFetcher(Sleeper):
         assert self.transfer is not None and self.source is not None, "no transfer"
         self.received_us, self._rival_us = now_us, NEVER
         requests = self.transfer.requests(now_us) if unsynced_bytes < UNSYNCED_BYTES else []
-        self.wake_us = NEVER if self.transfer.is_idle else now_us + self._patience_us()
+        self.wake_us = NEVER if self.transfer.is_idle else now_us + self._retry_us()
         return [(self.source, each) for each in requests]
 
     def retry(self, now_us: int) -> None:

@@ -1,4 +1,4 @@
-"""The choice of the fixed quorum: the majority whose equal answers decide a contended batch.
+"""The choice of the fixed quorum: the majority whose equal acknowledgements decide a contended batch.
 
 The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another fixed quorum is
 better. `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a quorum
@@ -183,7 +183,7 @@ class Chooser:
         self.state.send((peer,), SurveyOK(epoch=EPOCH, rtts_us=self._row()), NOTHING)
 
     def on_survey_ok(self, peer: ReplicaId, message: SurveyOK) -> None:
-        """Take an answer, and conclude once all linked peers have given one."""
+        """Take an acknowledgement, and conclude once all linked peers have given one."""
         if self._answers:
             self._answers[peer] = message.rtts_us
             if all(other in self._answers for other, us in enumerate(self._row()) if us):

@@ -7,13 +7,13 @@ watermark* has one slot for each lane, and all instances up to it have executed 
 *collected* once it has left the conflict index (`deps`), and *compacted* once its records may be deleted. `initDep` is
 the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
 
-No id may ever leave a replica's answers to PreAccept (D3). Say that A and B have dropped the old write y from their
+No id may ever leave a replica's acknowledgements of PreAccept (D3). Say that A and B have dropped the old write y from their
 indexes, and decide a conflicting x without naming y. A replies to its client and dies. C still knows y, and recovers x.
 It sees a decided y with no order between the two, concludes that x cannot have been decided, and makes it a NOP (S46).
-The low watermark keeps an id in the answers after the index has dropped it:
+The low watermark keeps an id in the acknowledgements after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
-  answer to PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
+  acknowledgement of PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
   and they would turn a fast decision into a NOP.
 - Once a majority holds the snapshot, the ids up to the low watermark leave the index. The checkpoint itself stands
   above its low watermark. It conflicts with every command, so it is the edge between the garbage-collected ids and all
@@ -135,7 +135,7 @@ class GarbageCollector:
         """Return the decisions that have executed above `low_watermark`, as CBOR: the SCC of the checkpoint.
 
         An SCC is a group of instances that depend on each other, and execute together. The receiver of a snapshot needs
-        them. They stay in the index, so its answers must name them, and peers may ask it for their decisions.
+        them. They stay in the index, so its acknowledgements must name them, and peers may ask it for their decisions.
         """
         watermark, beyond = executed
         ids = [
@@ -185,7 +185,7 @@ def without_compacted(state: State, message: Any) -> Any:
     decide a NOP in its place. Silence is safe: every majority has a replica with the snapshot, which answers with the
     decision or not at all.
 
-    A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the answer.
+    A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the acknowledgement.
     """
     if isinstance(message, Recover):
         first = max(message.first, state.compacted[message.lane] + 1)
@@ -194,5 +194,5 @@ def without_compacted(state: State, message: Any) -> Any:
         if first > message.last:
             return None
         return Recover(epoch=message.epoch, lane=message.lane, first=first, last=message.last, ballot=message.ballot)
-    # the answers to a query leave deleted ids out, and other messages without an id are about no single instance
+    # the replies to a query leave deleted ids out, and other messages without an id are about no single instance
     return None if hasattr(message, "id") and state.is_compacted(message.id) else message

@@ -41,7 +41,7 @@ class Phase(enum.IntEnum):
 
 
 class Own(enum.Enum):
-    """The answers that this replica gives to itself. Each counts like that message of a peer, once it is durable.
+    """The acknowledgements that this replica gives to itself. Each counts like that message of a peer, once it is durable.
 
     Say that A counted its own vote at once, decided x with B's, replied to its client and lost power. A recovery by A
     and C would find no vote, and could drop the write.
@@ -78,7 +78,7 @@ class Leading:
     has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
-    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late answers must not make it
+    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late acknowledgements must not make it
     decide the batch (I11). After a restart it no longer knows what it has proposed at ballot 0, and could propose a
     second value there (I6).
     """
@@ -87,7 +87,7 @@ class Leading:
     is_fast_overdue: bool = False
     """True once T_fast has passed. A slow quorum is enough then."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
-    """The dependencies in each replica's answer to PreAccept, this replica's durable one included."""
+    """The dependencies in each replica's acknowledgement of PreAccept, this replica's durable one included."""
     with_batch: set[ReplicaId] = field(default_factory=set)
     """The replicas known to hold the payload, so that their Commit can omit it."""
 
@@ -107,7 +107,7 @@ class Held(NamedTuple):
 
 
 class Stage(enum.Enum):
-    """The stages of a recovery, each named after the answers that it waits for."""
+    """The stages of a recovery, each named after the replies that it waits for."""
 
     EVIDENCE = "RecoverOK from a slow quorum"
     VALIDATION = "ValidateOK from all of Q"
@@ -120,7 +120,7 @@ class Recovery:
     """A ballot that this replica leads.
 
     It is lost in a restart, which goes on with a larger ballot. Say that D proposes the batch at ballot 4, restarts,
-    uses ballot 4 again, and proposes a NOP on other answers. A later recovery would find both votes at one ballot, and
+    uses ballot 4 again, and proposes a NOP on other replies. A later recovery would find both votes at one ballot, and
     could not tell which was chosen (S30).
     """
 
@@ -137,7 +137,7 @@ class Recovery:
     evidence_until_us: int | None = None
     """The monotonic time at which that wait ends. It is set once a slow quorum has answered."""
     quorum: frozenset[ReplicaId] = frozenset()
-    """Q: the replicas whose answers gave the candidate. All must validate, since any one may know a competitor."""
+    """Q: the replicas whose replies gave the candidate. All must validate, since any one may know a competitor."""
     k: int = 0
     """The number of replicas in Q that pre-accepted the candidate with exactly `initDep`."""
     candidate: Validate | None = None
@@ -217,7 +217,7 @@ class Instance:
         A fast decision has exactly these. So a recovery that finds no vote knows the one value that it must not lose.
         """
         self.ack_dep: Vector | None = None
-        """The dependencies in this replica's answer to PreAccept, written once.
+        """The dependencies in this replica's acknowledgement of PreAccept, written once.
 
         A fast decision may rest on that answer. A recovery that read a second one could make the write a NOP (I2).
         """
@@ -240,7 +240,7 @@ class Instance:
         """True if the executor has got a `Learn` for the batch."""
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
-        """Of a scheduled instance: the answers of its order quorum."""
+        """Of a scheduled instance: the acknowledgements of its order quorum."""
         self.votes: dict[tuple[Ballot, bool, Vector], set[ReplicaId]] = {}
         """The voters of each (ballot, is NOP, dependencies). Votes of different ballots choose nothing together."""
         self.leading: Leading | None = None

@@ -16,9 +16,9 @@ from epaxos.ids import ReplicaId
 IMMEDIATE: Final = 0
 """Classic EPaxos: each replica registers the batch when it arrives, and answers the coordinator."""
 VOTED: Final = 1
-"""Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's answers."""
+"""Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's acknowledgements."""
 UNANIMOUS: Final = 2
-"""As VOTED, with the fixed quorum as order quorum. Equal answers decide without votes.
+"""As VOTED, with the fixed quorum as order quorum. Equal acknowledgements decide without votes.
 
 No other order quorum may decide so (K0). If A and B could decide x, and B and C a conflicting y, then only B would know
 which came first. After its crash, both recoveries would have to wait for it.

@@ -261,7 +261,7 @@ REMATCH: Final = WalkProfile(
     brisk=0.9,
     alone=(0.02,),
 )
-"""A longer `DUEL`: a replica with an old vote joins several later ballots, and votes in none of them (S1)."""
+"""A longer `DUEL`: a replica with an old vote promises several later ballots, and votes in none of them (S1)."""
 
 PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
 _NEVER_DRAWN: Final = {profile.name: profile for profile in (STANDOFF, AMNESIA, REMATCH)}

@@ -48,7 +48,7 @@ _SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 12: REM
 _RESERVED_SLOTS: Final = (0, 2)
 """The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
 _CORES: Final = 0.85
-"""The chance of a core, in a walk with scheduled instances."""
+"""The chance of a fixed quorum, in a walk with scheduled instances."""
 _EARLY: Final = 0.6
 """The chance that a recovering member sends Validate with Recover, if it may (K7)."""
 _SLOW_DISKS: Final = 0.25

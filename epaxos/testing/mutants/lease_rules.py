@@ -15,28 +15,28 @@ def _bug(name: str, story: str, module: str, old: str, new: str, protocol: str =
 LEASES: Final[tuple[Mutant, ...]] = (
     _bug(
         "lease-without-a-wait",
-        "a leased write executes before its holders have seen it",
+        "a leased write executes before its leaseholders have seen it",
         "epoch",
         "if not holders:",
         "if True:",
     ),
     _bug(
         "lease-for-ever",
-        "a holder reads locally however old its lease is",
+        "a leaseholder reads locally however old its lease is",
         "lease",
         "self._trusted_us = lease_us * 3 // 4",
         "self._trusted_us = 1 << 62",
     ),
     _bug(
         "lease-on-dirty-keys",
-        "a holder reads a key of which it has seen an unexecuted write",
+        "a leaseholder reads a key of which it has seen an unexecuted write",
         "dirty",
         "self.keys.update(keys)",
         "keys = ()",
     ),
     _bug(
         "lease-after-its-revocation",
-        "a holder reads locally after it is revoked",
+        "a leaseholder reads locally after it is revoked",
         "epoch",
         "if not self._given_up and self.prefixes.held:",
         "if False:",

@@ -29,7 +29,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="joined-ballot-for-a-vote",
-        story="one ballot variable: joining a ballot makes an old vote look newest (B1, S1)",
+        story="one ballot variable: promising a ballot makes an old vote look newest (B1, S1)",
         edits=(
             (
                 _EPAXOS + "accept",
@@ -118,7 +118,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="late-preaccept-votes",
-        story="a PreAccept that arrives after a ballot was joined is still answered (S28)",
+        story="a PreAccept that arrives after a ballot was promised is still answered (S28)",
         edits=(
             (
                 _EPAXOS + "accept",

@@ -10,7 +10,7 @@ from epaxos.config import Config
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.mishaps import start_again
-from epaxos.testing.operations.world import FILE, PATIENCE_S, World
+from epaxos.testing.operations.world import FILE, WITHIN_S, World
 
 _HARMLESS: Final = ("slow links", "hung disk", "wrong clock")
 """The faults that need not show in the verdict as long as every voter takes writes."""
@@ -18,7 +18,7 @@ _HARMLESS: Final = ("slow links", "hung disk", "wrong clock")
 
 async def ask(world: World) -> None:
     """Compare the verdict with the truth. It may lag, so only a lasting contradiction counts."""
-    deadline_s = trio.current_time() + PATIENCE_S
+    deadline_s = trio.current_time() + WITHIN_S
     while contradiction := await _contradiction(world):
         if trio.current_time() > deadline_s:
             raise Violation(contradiction)

@@ -1,4 +1,4 @@
-"""Local reads: changes of the lease table, holders that are frozen, and the return of every holder at the end."""
+"""Local reads: changes of the lease table, holders that are frozen, and the return of every leaseholder at the end."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def change(world: World, *, is_first: bool = False) -> None:
     holders = rng.choice([(), (), tuple(rng.sample(cluster.names, rng.randint(1, len(cluster.names))))])
     is_removal, is_dry = prefix in cluster.tables[0] and rng.random() < 0.5, not is_first and rng.random() < 0.15
     words = ["remove", prefix] if is_removal else ["add", prefix, *(("--at", ",".join(holders)) if holders else ())]
-    words += ["--lease-ms", "400"] * (not is_removal and rng.random() < 0.6)  # such a holder returns sooner
+    words += ["--lease-ms", "400"] * (not is_removal and rng.random() < 0.6)  # such a leaseholder returns sooner
     is_due = world.is_sound and not has_accident and all([await world.writes(host) for host in cluster.voters])
     commands: list[Process] = []
     with accident(world, commands) if has_accident else nullcontext():
@@ -75,7 +75,7 @@ def _confirm(world: World, printed: Any) -> None:
 
 
 async def must_be_local(world: World) -> None:
-    """Return when every holder reads locally. While one has no lease, `health` must not be green."""
+    """Return when every leaseholder reads locally. While one has no lease, `health` must not be green."""
 
     async def is_local(host: Host, key: str) -> bool:
         with suppress(EpaxosError, KeyError, TypeError):
@@ -86,14 +86,14 @@ async def must_be_local(world: World) -> None:
             if before["state"] not in _HAS_OR_ASKS and (await world.run("health")).code == EXIT_DONE:
                 after = (await world.status(host))["local_reads"]
                 if after["state"] == before["state"]:
-                    raise Violation(f"health is green although a holder has no lease: {host} is {after['state']}")
+                    raise Violation(f"health is green although a leaseholder has no lease: {host} is {after['state']}")
         return False
 
     deadline_s = trio.current_time() + RETURN_S
     for prefix, holders in world.cluster.tables[0].items():
         for host in world.cluster.voters:
             if host.name in holders or not holders:
-                complaint = f"a holder does not read locally again: {host}, after {RETURN_S} s"
+                complaint = f"a leaseholder does not read locally again: {host}, after {RETURN_S} s"
                 await world.must(partial(is_local, host, f"{prefix}:"), complaint, deadline_s - trio.current_time())
 
 

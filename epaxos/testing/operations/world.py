@@ -32,7 +32,7 @@ FILE: Final = Path("cluster.toml")
 PASSWORD: Final = "open sesame"
 CONNECTIONS: Final = 32
 """The size of a client port in a seed."""
-PATIENCE_S: Final = 20
+WITHIN_S: Final = 20
 """How long a cluster may take to do what it must."""
 INTERRUPT_S: Final = 12
 """How long the operator waits for a command before Ctrl-C."""
@@ -311,7 +311,7 @@ class World:
                     await self.clients[host].execute("SET", "ballast", self._noise.randbytes(40_000))
 
     async def must(
-        self, condition: Callable[[], Awaitable[object]], otherwise: str, within_s: float = PATIENCE_S
+        self, condition: Callable[[], Awaitable[object]], otherwise: str, within_s: float = WITHIN_S
     ) -> None:
         """Return when the condition holds. Raises Violation if it does not in time."""
         deadline_s, pause_s = trio.current_time() + within_s, 0.1

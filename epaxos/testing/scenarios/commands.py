@@ -552,7 +552,7 @@ CLUSTER: Final = Usage(
     f"the first command of a file: 1 to {MAX_REPLICAS} replicas, called {LETTERS[0]}, {LETTERS[1]}, …; `preferred`"
     " is the replica that should lead, if the protocol has a leader; `eager` replicas recover at once; `unlinked` ones"
     " know of no link yet; with `chance` they draw as in the simulator with that seed; `spare` more replicas can"
-    " `join`; `options` are the commit quorum of Paxos, or a 1 and the lanes of the core of EPaxos."
+    " `join`; `options` are the commit quorum of Paxos, or a 1 and the lanes of the fixed quorum of EPaxos."
     f" LIMIT is one of {', '.join(Limits().numbers())}",
     ("protocol", "options", "spare", "retry", "preferred", "chance", *Limits().numbers()),
 )

@@ -1,4 +1,4 @@
-"""The commands of scenario files about scheduled instances: their plans, the core, and wall clocks."""
+"""The commands of scenario files about scheduled instances: their plans, the fixed quorum, and wall clocks."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ VERBS: Final = (
         " TIME after its submission",
         _plan,
     ),
-    ("core SITES [AT]", "this is the core until the next restart, at all replicas or at the sites AT", _core),
+    ("core SITES [AT]", "this is the fixed quorum until the next restart, at all replicas or at the sites AT", _core),
     ("wall SITE MICROSECONDS", "the wall clock of SITE is set; it begins at 1000000000", _wall),
 )
 """(words, description, function)"""

@@ -112,7 +112,7 @@ def test_timers_fire_in_order_once_and_can_be_moved_and_cleared() -> None:
 
 
 def test_piggybacked_messages_leave_together_in_order_when_the_first_has_waited_long_enough() -> None:
-    gate = Gate(lazy_us=5_000, patience_us=1_000)
+    gate = Gate(lazy_us=5_000, linger_us=1_000)
     assert gate.leave_us == NEVER
     first, second = Send(peers=(1,), message=TimeoutNow(term=1)), Send(peers=(2,), message=TimeoutNow(term=2))
     gate.wait(first, 10)

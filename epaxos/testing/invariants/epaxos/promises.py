@@ -17,7 +17,7 @@ from epaxos.testing.invariants.epaxos.stored import stored
 
 
 class Promises(Invariant):
-    """A replica that joined a ballot casts no vote at a lower one afterwards, and answers no lower Recover.
+    """A replica that promised a ballot casts no vote at a lower one afterwards, and answers no lower Recover.
 
     Answers leave in the order in which they were given, so the first one sent was the first promise.
     """
@@ -35,12 +35,12 @@ class Promises(Invariant):
         if isinstance(message, AcceptOK | RecoverOK):
             key = incarnation.replica, message.id
             if message.ballot < self._joined[key]:
-                raise self.no(f"{incarnation} answers {message}, having joined ballot {self._joined[key]}")
+                raise self.no(f"{incarnation} answers {message}, having promised ballot {self._joined[key]}")
             self._joined[key] = message.ballot
 
 
 class LeftBallots(Invariant):
-    """A coordinator that has joined a ballot above 0 decides no immediate instance on the fast path (I11).
+    """A coordinator that has promised a ballot above 0 decides no immediate instance on the fast path (I11).
 
     It looks at the coordinator itself, whose answer to Recover may still wait for the disk.
     """
@@ -54,7 +54,7 @@ class LeftBallots(Invariant):
         if isinstance(what, Note) and what.event == "fast_commit" and what.id and isinstance(protocol, EPaxos):
             instance = protocol.state.live[what.id]
             if instance.bal and instance.leading and instance.leading.plan.kind == IMMEDIATE:
-                raise self.no(f"{incarnation} decides {what.id} at ballot 0, and has joined {instance.bal}")
+                raise self.no(f"{incarnation} decides {what.id} at ballot 0, and has promised {instance.bal}")
 
 
 class TrueEvidence(Invariant):

@@ -59,7 +59,7 @@ def leased_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
 def draw_table(rng: Random, swarm: Swarm, names: tuple[str, ...]) -> LeaseTable:
     """Return a table for the keys of `Commands`, among voters with these names.
 
-    Most tables have nested prefixes with different holders, since a write must wait for the holders of all of them.
+    Most tables have nested prefixes with different holders, since a write must wait for the leaseholders of all of them.
     """
 
     def some() -> tuple[str, ...]:
@@ -175,7 +175,7 @@ class LeaseUser:
         node.pause(self._world.now_us + lasts_us)
 
     def _isolate(self, node: Node, lasts_us: int) -> None:
-        """Let nothing reach a holder for a while. Its links stay up."""
+        """Let nothing reach a leaseholder for a while. Its links stay up."""
         for peer in self._world.nodes:
             self._world.network.clog(peer.me, node.me, self._world.now_us + lasts_us)
 
