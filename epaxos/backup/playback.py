@@ -21,8 +21,8 @@ from epaxos.storage.memory import MemoryDisk
 def apply(backup: Backup, machine: BatchMachine) -> Applier:
     """Load the snapshot into a new machine, and apply the batches."""
     applier = Applier(machine=machine, log=MemoryDisk(), recall=lambda scc, id_: None)
-    if (head := backup.manifest.head) is not None:
-        applier.load(chunks_of(backup.parts()), head.commands, head.positions[-1])
+    if (snapshot_manifest := backup.manifest.snapshot_manifest) is not None:
+        applier.load(chunks_of(backup.parts()), snapshot_manifest.commands, snapshot_manifest.positions[-1])
     for _, batch in backup.batches():
         applier.execute(batch)
     return applier

@@ -79,7 +79,7 @@ class _Directory(NamedTuple):
     identity: Identity
     log: StoredRecords
     disks: dict[int | str, str]
-    """Member id, or name of a founder -> its disk, as far as this directory knows it."""
+    """Member id, or name of an initial member -> its disk, as far as this directory knows it."""
 
     @classmethod
     def open(cls, path: Path, stack: ExitStack) -> _Directory:
@@ -90,15 +90,15 @@ class _Directory(NamedTuple):
             configurations = [each.configuration for each in stored_epochs(log)]
         if not identity.home:
             raise ConfigError(f"{path}: its replica never reached a cluster, so it holds no data: leave it out")
-        founders = {key: seen.disk for key, seen in identity.peers.items() if not key.endswith(seen.disk)}
+        initial_members = {key: seen.disk for key, seen in identity.peers.items() if not key.endswith(seen.disk)}
         if not identity.joined:
-            founders[identity.replica] = identity.disk
+            initial_members[identity.replica] = identity.disk
             configurations.insert(0, Configuration.founding(identity.protocol, identity.members))
         disks: dict[int | str, str] = {}
-        disks.update(founders.items())
+        disks.update(initial_members.items())
         for each in configurations:
             unnamed = (voter for voter in each.voters if not voter.disk)
-            disks.update((voter.id, founders[voter.name]) for voter in unnamed if voter.name in founders)
+            disks.update((voter.id, initial_members[voter.name]) for voter in unnamed if voter.name in initial_members)
             disks.update(disks_of(each).items())
         return cls(path, identity, log, disks)
 
@@ -115,14 +115,16 @@ class _Directory(NamedTuple):
 
 def _clash(first: _Directory, second: _Directory) -> str:
     one, other = first.identity, second.identity
-    are_founders = not one.joined and not other.joined
+    are_initial_members = not one.joined and not other.joined
     if one.secret != other.secret or one.cluster != other.cluster:
         return "belong to different clusters"
     if one.home != other.home:
         return f"belong to different clusters, with the ids {one.home} and {other.home}. A restore begins a new one"
-    if one.disk == other.disk or (are_founders and one.replica == other.replica):
+    if one.disk == other.disk or (are_initial_members and one.replica == other.replica):
         return f"are both of the replica {one.replica}"
-    if (are_founders and (one.members, one.protocol) != (other.members, other.protocol)) or _are_forks(first, second):
+    if (are_initial_members and (one.members, one.protocol) != (other.members, other.protocol)) or _are_forks(
+        first, second
+    ):
         return "belong to different clusters of the same name, or one was emptied"
     return ""
 
@@ -134,7 +136,7 @@ def _are_forks(first: _Directory, second: _Directory) -> bool:
         return False
     if any(second.disks.get(member, disk) != disk for member, disk in first.disks.items()):
         return True
-    # A replica that joined has learned the disks of most founders.
+    # A replica that joined has learned the disks of most initial members.
     is_informed = bool(first.disks and second.disks) and (one.joined or other.joined)
     return is_informed and set(first.disks.values()).isdisjoint(second.disks.values())
 
@@ -142,7 +144,7 @@ def _are_forks(first: _Directory, second: _Directory) -> bool:
 def _is_current(path: Path, identity: Identity, log: StoredRecords, others: Sequence[Identity]) -> bool:
     """Run the rollback check, against the directory's own identity and what the other survivors saw of it."""
     if not (identity.joined or identity.peers or len(identity.members) == 1):
-        return False  # a founder that has met no peer may have lost its disk
+        return False  # an initial member that has met no peer may have lost its disk
     try:
         disk_history = check_disk_history(
             path, identity.seen, dict(log.framed(INCARNATIONS, INCARNATIONS + b"\0")).get(INCARNATIONS), log.reached

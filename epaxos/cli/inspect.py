@@ -17,7 +17,7 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder, stored_epochs
 from epaxos.engine.epochs.record_keys import split_key
 from epaxos.errors import MachineError, StorageError
-from epaxos.ids import founder_id, usual_peer_id
+from epaxos.ids import initial_member_id, usual_peer_id
 from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import PROTOCOLS
@@ -89,7 +89,7 @@ class _Contents:
         limits = LimitsConfig()
         try:
             engine = Engine(
-                me=usual_peer_id(founder_id(identity.members.index(identity.replica))),
+                me=usual_peer_id(initial_member_id(identity.members.index(identity.replica))),
                 founding=Configuration.founding(identity.protocol, identity.members),
                 incarnation=identity.incarnation,
                 build=builder(limits.engine(), limits.retry_us, random.Random()),

@@ -31,9 +31,9 @@ def run(path: Path, *, force: bool, console: Console) -> None:
         configuration = stored_configuration(stored)
     if (identity.members if configuration is None else configuration.names) == (identity.replica,):
         raise ConfigError(f"{path}: the only replica of a cluster has no peer to fetch a snapshot from")
-    if snapshots.head is None:
+    if snapshots.manifest is None:
         raise ConfigError(f"{path}: there is no snapshot to discard: each start computes the state from the log")
-    if snapshots.condition is Condition.SOUND and not force:
+    if snapshots.condition is Condition.HEALTHY and not force:
         raise ConfigError(f"{path}: this replica was not found to diverge. If a peer has the right state, add --force")
     _write(path, identity, used_bytes, reset_records)
     text = f"the state of {identity.replica} is discarded. Start the replica: it fetches a snapshot from a peer"

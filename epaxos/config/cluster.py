@@ -144,7 +144,7 @@ class Config:
 
     cluster: str
     replicas: tuple[ReplicaConfig, ...]
-    """In the order of the file, but with the read replicas last. So a founder's position is its lane."""
+    """In the order of the file, but with the read replicas last. So an initial member's position is its lane."""
     protocol: str = DEFAULT_PROTOCOL
     secret: bytes = field(default=b"", repr=False)
     """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""

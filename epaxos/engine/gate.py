@@ -70,7 +70,7 @@ class Gate:
         self._held.clear()
         self.leave()
 
-    def hurry(self) -> None:
+    def make_urgent(self) -> None:
         """Have the records written at the end of this turn, even if all of them are lazy."""
         self._urgent = True
 

@@ -34,7 +34,7 @@ class Output:
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Add records to the next write batch, atomically with the others of this turn. None deletes a key.
 
-        The records may wait for `limits.lazy_us`, unless `Gate.hurry` is called.
+        The records may wait for `limits.lazy_us`, unless `Gate.make_urgent` is called.
         """
         self.gate.records.update(records)
 

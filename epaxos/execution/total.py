@@ -49,9 +49,9 @@ class TotalExecutor:
                 raise ValueError(f"{order} is not a log index")
             if self._executed.has(lane, slot):
                 continue
-            holder = self._held.get(order) or ids.setdefault(order, id_)
+            occupant = self._held.get(order) or ids.setdefault(order, id_)
             index = self._indices.get(id_) or indices.setdefault(id_, order)
-            if order <= self._index or holder != id_ or index != order:
+            if order <= self._index or occupant != id_ or index != order:
                 raise ValueError(f"{id_} is decided at index {order}, and one of the two otherwise")
         self._begun = True
         self._held |= ids

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
-from epaxos.engine.submission import NO_CLIENT, HurrySnapshot, Submit
+from epaxos.engine.submission import NO_CLIENT, Submit, UnthrottleSnapshot
 from epaxos.engine.turn import Input
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.membership.changes import Changes, Job
@@ -51,7 +51,7 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
     snapshots, progress, asked_us = engine.snapshots, Progress(log, "replaying", "commands"), -math.inf
     number = snapshots.checkpoint
     while snapshots.checkpoint == number or snapshots.is_writing:
-        put(HurrySnapshot(now_us() + RETRY_US))
+        put(UnthrottleSnapshot(now_us() + RETRY_US))
         if not membership.is_voter:
             progress.at(engine.applied.commands)
         elif snapshots.checkpoint == number and now_us() > asked_us + RETRY_US:

@@ -52,7 +52,8 @@ class Owner:
     replica: str
     """The replica's name in `cluster.toml`."""
     members: tuple[str, ...]
-    """The names of the founders, by lane. Like `protocol`, it describes epoch 0: the records have the later ones."""
+    """The names of the initial members, by lane. Like `protocol`, it describes epoch 0: the records have the later
+    ones."""
     protocol: str
     """The protocol of epoch 0."""
     secret: str
@@ -60,9 +61,11 @@ class Owner:
     machine: str = ""
     """The name of the state machine that the log is for, or an empty text if none was ever stored."""
     joined: bool = False
-    """False for a founder, which votes in epoch 0. A directory that joined has no use for `members` and `protocol`."""
+    """False for an initial member, which votes in epoch 0. A directory that joined has no use for `members` and
+    `protocol`."""
     cluster_id: str = ""
-    """The id of the cluster that the replica joined, once that is known. A founder uses the cluster's name instead."""
+    """The id of the cluster that the replica joined, once that is known. An initial member uses the cluster's name
+    instead."""
 
     @property
     def home(self) -> str:
@@ -236,7 +239,8 @@ class PeerRecords(Interface):
         """Drop the record of a peer that is not a voter. The change becomes durable as with `saw`."""
 
     async def join(self, cluster_id: str) -> None:
-        """Durably store that this directory is not a founder's, and belongs to this cluster. Raises StorageError."""
+        """Durably store that this directory is not an initial member's, and belongs to this cluster. Raises
+        StorageError."""
 
     async def give_up(self, why: str) -> None:
         """Make every later start on this data fail with the reason `why`.

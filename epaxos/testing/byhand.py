@@ -195,9 +195,9 @@ class ByHand:
         """The only source of some learners, from their next start on."""
         self.spoiled: list[set[bytes]] = [set() for _ in range(n)]
         """For each site, the keys whose records fail their checksums until they are written again."""
-        founders = range(self.founding.n)
-        self.sites = [self._site(i, MemoryDisk(), int(i in founders)) for i in range(n)]
-        for i in founders:
+        initial_members = range(self.founding.n)
+        self.sites = [self._site(i, MemoryDisk(), int(i in initial_members)) for i in range(n)]
+        for i in initial_members:
             self.turn(i, Version(self.versions[i]))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:

@@ -29,7 +29,7 @@ VIEWS: Final = {
     *("entries", "lag_us", "new_session", "outstanding", "reload_protocol", "state_age_ms", "status", "time_ms"),
     *("executor.executed", "peers.has_majority", "peers.later", "protocol.why_not_ready", "protocol.status"),
     *("local_reads.counters", "local_reads.current", "local_reads.status"),
-    *("meter.commands_behind", "meter.disk_lag_us", "meter.fitness"),
+    *("meter.commands_behind", "meter.disk_lag_us", "meter.health"),
     *("preflight.check", "preflight.check_own", "preflight.check_present"),
     *("repair.pending", "repair.repaired"),
 }
@@ -145,6 +145,6 @@ async def test_a_running_replica_changes_its_engine_only_in_turns(autojump_clock
         await put(cluster, "VA")
         assert changed == set()
 
-        ca._driver.engine.checkpoints.pace.hurry_until_us = 1
+        ca._driver.engine.checkpoints.pace.unthrottled_until_us = 1
         await put(cluster, "CA")
-        assert changed == {"engine.checkpoints.pace.hurry_until_us"}, "the test notices a change"
+        assert changed == {"engine.checkpoints.pace.unthrottled_until_us"}, "the test notices a change"

@@ -1,4 +1,4 @@
-"""A founder on an empty disk tells a new cluster from one that exists without it."""
+"""An initial member on an empty disk tells a new cluster from one that exists without it."""
 
 from __future__ import annotations
 

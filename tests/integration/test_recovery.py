@@ -23,8 +23,8 @@ from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.lease_table import LEASE_MAX_US, SHUTDOWN, LeasedPrefix, LeaseTable
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.leases.revocations import Revocation
+from epaxos.engine.snapshot.checks import VERDICTS
 from epaxos.engine.snapshot.store import CONDITION, part_key
-from epaxos.engine.snapshot.verdicts import VERDICTS
 from epaxos.engine.submission import Change
 from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
@@ -131,7 +131,7 @@ def test_damage_lasts_into_a_snapshot_that_was_never_compared() -> None:
         cluster.drop(Kept)
         cluster.pass_on()
         cluster.wait(100_000)
-    assert cluster.sites[1].engine.checkpoints.snapshots.head.number == 2
+    assert cluster.sites[1].engine.checkpoints.snapshots.manifest.number == 2
     assert fields(recovered(stopped(cluster), "B"), "state snapshot") == ["sound", None]
 
 
@@ -148,7 +148,7 @@ def test_the_operator_chooses_between_two_states_with_an_equal_claim() -> None:
 def test_a_damaged_snapshot_is_passed_over_and_named() -> None:
     cluster = ByHand(3, **COMPACTING)
     checkpoint(cluster)
-    number = cluster.sites[0].engine.checkpoints.snapshots.head.number
+    number = cluster.sites[0].engine.checkpoints.snapshots.manifest.number
     stopped(cluster).sites[0].disk.damage(part_key(number, 0))
     report = recovered(cluster, "ABC")
     assert fields(report, "state complete snapshot_of damaged_snapshots") == ["sound", True, "B", ["A"]]

@@ -47,7 +47,7 @@ MUTANTS = {
         "members old_copy_of_a_joined",
         "peers.rollback_check",
         "if not (why_not or self._outdated):",
-        "if mine.is_founder and not (why_not or self._outdated):",
+        "if mine.is_initial_member and not (why_not or self._outdated):",
     ),
     "a-used-machine-is-reloaded": ("members m24", "shell.incarnation", " or driver.engine.applied.last_scc", ""),
     "refused-on-agreeing": (
@@ -71,8 +71,8 @@ MUTANTS = {
     "a-backup-without-a-barrier": (
         "backup lagging_replica",
         "backup.export",
-        "self._put(BeginBackup(export, 0, pack_barrier(), 1, deadline_us, export.holder, export.pinned))",
-        "self._put(BeginStaleBackup(export, export.holder, export.pinned))",
+        "self._put(BeginBackup(export, 0, pack_barrier(), 1, deadline_us, export.owner, export.pinned))",
+        "self._put(BeginStaleBackup(export, export.owner, export.pinned))",
     ),
     "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
     "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),
@@ -95,7 +95,7 @@ MUTANTS = {
     "a-diverged-snapshot-is-recovered": (
         "recovery last_agreed",
         "backup.recover",
-        " or each.comparison is Comparison.OUTVOTED",
+        " or each.comparison is Comparison.DIVERGED",
         "",
     ),
     "a-stored-majority-is-ignored": ("recovery decides_a_dispute", "backup.recover", "stored or {", "{"),
@@ -120,7 +120,12 @@ MUTANTS = {
     "commits-need-a-majority": ("recovery flexible", "backup.recover", "smallest = min(", "smallest = max("),
     "forks-are-merged": ("recovery founded_again", "backup.survivors", "!= disk for member", "is None for member"),
     "strangers-are-merged": ("recovery founded_again", "backup.survivors", "return is_informed and", "return 0 and"),
-    "an-empty-founder-votes": ("recovery met_no_peer", "backup.survivors", "return False  # a founder", "pass  #"),
+    "an-empty-initial_member-votes": (
+        "recovery met_no_peer",
+        "backup.survivors",
+        "return False  # an initial member",
+        "pass  #",
+    ),
     "the-arguments-decide": ("recovery order_of", "backup.survivors", "lambda each: each.rank", "lambda each: 0"),
     "a-disputed-backup": (
         "backup avoids_a_disputed",
@@ -128,7 +133,7 @@ MUTANTS = {
         "else (None, False)",
         "else (head, False)",
     ),
-    "a-sole-founder-is-deaf": (
+    "a-sole-initial_member-is-deaf": (
         "founding has_grown",
         "peers.rollback_check",
         "len(names) == 1 and",

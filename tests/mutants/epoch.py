@@ -100,7 +100,7 @@ _ROWS: Final = (
         "voters of a later epoch confirm a snapshot",
         (
             "epaxos.engine.snapshot.agreement",
-            "if self._epoch_log.is_present(head.positions[-1]):\n            return",
+            "if self._epoch_log.is_present(manifest.positions[-1]):\n            return",
             "if True:\n            return",
         ),
     ),
@@ -108,7 +108,7 @@ _ROWS: Final = (
         "a-snapshot-across-a-stop",
         "never-confirmed-later",
         "a snapshot is not confirmed once its epoch has ended",
-        ("epaxos.engine.snapshot.agreement", "return holders >= ", "return 0 >= "),
+        ("epaxos.engine.snapshot.agreement", "return copies >= ", "return 0 >= "),
     ),
     (
         "a-dispute-across-a-stop",
@@ -120,13 +120,13 @@ _ROWS: Final = (
         "a-verdict-outlives-a-restart",
         "verdicts-in-memory",
         "a restart forgets that a snapshot was confirmed",
-        ("epaxos.engine.snapshot.store", "read_verdicts(log.get(VERDICTS))", "read_verdicts(None)"),
+        ("epaxos.engine.snapshot.store", "read_checks(log.get(CHECKS))", "read_checks(None)"),
     ),
     (
         "reset-everywhere",
         "a-divergence-undone",
         "a reset forgets that the state had diverged",
-        ("epaxos.engine.snapshot.store", ", (VERDICTS, verdicts)),", ",),"),
+        ("epaxos.engine.snapshot.store", ", (CHECKS, checks)),", ",),"),
     ),
     (
         "m18-late-stop",
@@ -144,7 +144,7 @@ _ROWS: Final = (
         "a learner gets a snapshot that was never compared",
         (
             "epaxos.engine.snapshot.agreement",
-            " if self._snapshots.verdict(head).comparison is Comparison.AGREED else None",
+            " if self._snapshots.check_of(manifest).comparison is Comparison.AGREED else None",
             "",
         ),
     ),
@@ -154,7 +154,7 @@ _ROWS: Final = (
         "a voter gets a snapshot that no majority holds even with its copy",
         (
             "epaxos.engine.snapshot.agreement",
-            "holders >= quorums(self._n).majority and not is_disputed",
+            "copies >= quorums(self._n).majority and not is_disputed",
             "not is_disputed",
         ),
     ),
@@ -271,7 +271,7 @@ _ROWS: Final = (
         "preflight-silence",
         "any-learner-is-promoted",
         "a new voter need not be fit itself",
-        (_PREFLIGHT, "if found := _first(unfit[peer] for peer in new):", "if found := None:"),
+        (_PREFLIGHT, "if found := _first(unhealthy[peer] for peer in new):", "if found := None:"),
     ),
     (
         "preflight-lag",
@@ -313,7 +313,7 @@ _ROWS: Final = (
         "preflight-hung-disk",
         "counts-hung-disks",
         "a disk that completes no write is not reported",
-        ("epaxos.engine.fitness_meter", "is_waiting and now_us - since_us > LAG_MAX_US", "False"),
+        ("epaxos.engine.health_meter", "is_waiting and now_us - since_us > LAG_MAX_US", "False"),
     ),
     (
         "preflight-memory",

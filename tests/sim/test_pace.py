@@ -5,7 +5,7 @@ from statistics import mean, median
 import pytest
 
 from epaxos import topology
-from epaxos.bench.harness.conditions import UncleanBench, links_of
+from epaxos.bench.harness.conditions import LossyBench, links_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.engine.batching import pace
 from epaxos.protocols.registry import PROTOCOLS
@@ -97,9 +97,9 @@ def test_a_lone_command_never_waits_for_the_pace():
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("conditions", ["jitter=5ms", "jitter=20ms", "loss=1%"])
-def test_unclean_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
+def test_lossy_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
     def run():
-        bench = cluster(protocol, None, UncleanBench)
+        bench = cluster(protocol, None, LossyBench)
         bench.change(links_of(MATRIX, conditions))
         load(bench, 25, 12)
         return median_us(bench, 10)
@@ -122,7 +122,7 @@ _PACE = "epaxos.engine.batching.pace"
 BROKEN = {
     "pace-takes-jitter-for-load": (
         (_PACE, "max(MARGIN_US, self._jitter_us)", "MARGIN_US"),
-        lambda patch: test_unclean_links_are_not_taken_for_load("epaxos", "jitter=20ms", patch),
+        lambda patch: test_lossy_links_are_not_taken_for_load("epaxos", "jitter=20ms", patch),
     ),
     "pace-takes-a-detour-for-load": (
         (_PACE, "self._fastest_us, self._fastest_now_us, self._links_changed_us = {}, {}, now_us", "pass"),

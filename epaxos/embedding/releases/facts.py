@@ -53,7 +53,7 @@ def facts_of(driver: Driver) -> Facts:
         is_left_behind=not snapshots.has_state and bool(engine.peers.later(engine.epoch)),
         is_fetching=bool(snapshots.fetch_progress),
         checkpoint=snapshots.checkpoint,
-        newest=0 if (head := snapshots.newest) is None else head.number,
+        newest=0 if (manifest := snapshots.newest) is None else manifest.number,
         held=snapshots.held,
         is_writing=snapshots.is_writing,
         has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),

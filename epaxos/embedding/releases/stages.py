@@ -105,7 +105,7 @@ class Effects(NamedTuple):
 
     request: Ask | bytes | None
     """What to submit: bytes are a switch. `Deploy.answered` must follow."""
-    hurries: bool
+    unthrottles: bool
     """True to write snapshots at disk speed, for longer than `AGAIN_S`."""
     is_idle: bool
     """True if only a report, a call or a stop can lead to an effect. Otherwise a step must follow each change."""
@@ -177,7 +177,7 @@ class Deploy:
         """Go on, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
         if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts, is_saved)):
             self.interrupt()
-        self._incarnation, before, request, hurries = facts.incarnation, self.stage, None, False
+        self._incarnation, before, request, unthrottles = facts.incarnation, self.stage, None, False
         if self._request is None:
             is_stopping = self.stage in _STOPPING
             request = self._request = (
@@ -193,12 +193,12 @@ class Deploy:
         )
         if facts.newest < awaited and self._request is None:
             progress = awaited, facts.newest, facts.is_writing
-            if hurries := progress != self._pressed or facts.now_s >= self._again_s:
+            if unthrottles := progress != self._pressed or facts.now_s >= self._again_s:
                 self._pressed, self._again_s = progress, facts.now_s + AGAIN_S
                 request = self._request = None if facts.is_writing else Ask.CHECKPOINT
             wake_s = min(wake_s, self._again_s)
         is_idle = self.stage in (Stage.OPEN, Stage.STOPPED) and asked <= facts.newest
-        return Effects(request, hurries, is_idle, wake_s if self.stage is before else facts.now_s)
+        return Effects(request, unthrottles, is_idle, wake_s if self.stage is before else facts.now_s)
 
     def _enter(self, stage: Stage, awaited: int = 0) -> None:
         self.stage, self.awaited, self._has_asked = stage, awaited, False

@@ -19,7 +19,7 @@ from epaxos.packing import as_writing, cut_packed, footprint, may_overtake
 from epaxos.sessions.table import Outcome
 
 
-class Answers:
+class Replies:
     """Passes this replica's batches to the applier, and hands the replies to their waiters.
 
     A read may find a key that has just expired, and then gets no reply: it is queued again as a write that removes it.

@@ -26,7 +26,7 @@ from itertools import count
 from typing import Final
 
 from epaxos.command import CONT, READ, WHOLE, Batch
-from epaxos.engine.apply.replies import Answers
+from epaxos.engine.apply.replies import Replies
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.hot_keys import NO_KEYS
 from epaxos.engine.batching.slices import READS, CommandSlice, ProposedBatch
@@ -73,7 +73,7 @@ class LeasedReads:
         self,
         out: Output,
         admission: Admission,
-        answers: Answers,
+        replies: Replies,
         prefixes: Prefixes,
         dirty: DirtyKeys,
         counters: ReadCounters,
@@ -87,7 +87,7 @@ class LeasedReads:
         """True if `retry` must look at all connections although no key has become clean."""
         self._out = out
         self._queue, self._in_flight = admission.queue, admission.in_flight
-        self._answers = answers
+        self._replies = replies
         self._prefixes = prefixes
         self._holds_all = b"" in prefixes.held
         self._dirty = dirty
@@ -170,7 +170,7 @@ class LeasedReads:
         return None
 
     def _answer(self, proposed: ProposedBatch) -> None:
-        self._answers.read(proposed)
+        self._replies.read(proposed)
         now_us = self._out.now.mono_us
         self._out.turn.executions += [(now_us - at_us, commands) for at_us, commands in proposed.submitted.items()]
 

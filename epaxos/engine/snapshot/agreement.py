@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.snapshot.holders import SnapshotHolders
-from epaxos.engine.snapshot.store import Head, Snapshots
-from epaxos.engine.snapshot.verdicts import Comparison
+from epaxos.engine.snapshot.checks import Comparison
+from epaxos.engine.snapshot.copies import SnapshotCopies
+from epaxos.engine.snapshot.store import SnapshotManifest, Snapshots
 from epaxos.ids import PeerId
 from epaxos.messages import Kept
 from epaxos.quorums import quorums
@@ -37,14 +37,14 @@ class Agreement:
         """Begin the present epoch. Its voters announce their snapshots again."""
         epoch = self._epoch_log.current
         self._me, self._n = epoch.lane, max(1, epoch.configuration.n)
-        self.holders = SnapshotHolders(self._me, self._n)
+        self.copies = SnapshotCopies(self._me, self._n)
 
     def on_held(self, replica: PeerId, held: Kept) -> bool:
         """Record an announcement. Return whether it is of this replica or of a present voter."""
         self._held[replica] = max(self._held.get(replica, 0), held.number)
         if replica != self._peers.me and replica not in self._peers.lanes:
             return False
-        self.holders.on_held(self._peers.lanes.get(replica, self._me), held)
+        self.copies.on_held(self._peers.lanes.get(replica, self._me), held)
         return True
 
     def compare(self, *, is_withdrawal: bool) -> None:
@@ -53,17 +53,17 @@ class Agreement:
         Say that A and B have reported different hashes, and A restarts. Until B announces again, A knows of no other
         hash. That must not make its snapshot count as undisputed.
         """
-        for head in self._snapshots.heads:
-            verdict = self._snapshots.verdict(head)
-            if verdict.comparison is Comparison.AGREED or self.holders.is_agreed(head.number):
+        for manifest in self._snapshots.manifests:
+            check = self._snapshots.check_of(manifest)
+            if check.comparison is Comparison.AGREED or self.copies.is_agreed(manifest.number):
                 found = Comparison.AGREED
-            elif self.holders.differing(head.number):
+            elif self.copies.differing(manifest.number):
                 found = Comparison.DISPUTED
             else:
-                found = Comparison.OPEN if is_withdrawal else verdict.comparison
-            self._snapshots.judge(head, verdict._replace(comparison=found))
+                found = Comparison.OPEN if is_withdrawal else check.comparison
+            self._snapshots.record_check(manifest, check._replace(comparison=found))
 
-    def confirmed(self) -> Head | None:
+    def confirmed(self) -> SnapshotManifest | None:
         """Return the newest snapshot that may replace the log, here and at a peer.
 
         A voter that installs a snapshot drops its votes on the instances in it. Say that only A, one of five voters,
@@ -71,38 +71,38 @@ class Agreement:
         recovery would find. Once a majority has the snapshot, such a recovery cannot undo the write: every quorum
         includes a replica with the state, which votes on those instances no more (S58).
         """
-        for head in reversed(self._snapshots.heads):
-            if self._snapshots.verdict(head).is_confirmed or self._is_held(head):
-                self.confirm(head)
-                return head
+        for manifest in reversed(self._snapshots.manifests):
+            if self._snapshots.check_of(manifest).is_confirmed or self._is_held(manifest):
+                self.confirm(manifest)
+                return manifest
         return None
 
     @property
     def held(self) -> int:
         """The newest checkpoint whose snapshot `confirmed` would return, or 0. Asking changes nothing."""
-        heads = self._snapshots.heads
-        held = (each for each in heads if self._snapshots.verdict(each).is_confirmed or self._is_held(each))
+        manifests = self._snapshots.manifests
+        held = (each for each in manifests if self._snapshots.check_of(each).is_confirmed or self._is_held(each))
         return max((each.number for each in held), default=0)
 
-    def confirm(self, head: Head) -> None:
+    def confirm(self, manifest: SnapshotManifest) -> None:
         """Store that enough voters have had this snapshot. That stays true if they die."""
-        self._snapshots.judge(head, self._snapshots.verdict(head)._replace(is_confirmed=True))
+        self._snapshots.record_check(manifest, self._snapshots.check_of(manifest)._replace(is_confirmed=True))
 
-    def _is_held(self, head: Head) -> bool:
-        """True if enough voters hold this snapshot or a later one (`SnapshotHolders.common`), even of a past epoch.
+    def _is_held(self, manifest: SnapshotManifest) -> bool:
+        """True if enough voters hold this snapshot or a later one (`SnapshotCopies.common`), even of a past epoch.
 
         Only the voters of its own epoch count. Say that A, B and C were the voters, and D and E have joined since.
         Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. A voter that
         installs the snapshot may go on to vote there, without its votes on the instances in it (S58).
         """
-        if self._epoch_log.is_present(head.positions[-1]):
-            return head.number <= self.holders.common()
-        voters = self._peers.voters_of(self._epoch_log.at(head.positions[-1].sccs).configuration)
-        holders = sum(voter == self._peers.me or self._held.get(voter, 0) >= head.number for voter in voters)
-        is_disputed = self.holders.is_disputed() or self._snapshots.verdict(head).comparison is Comparison.DISPUTED
-        return holders >= (len(voters) if is_disputed else quorums(len(voters)).majority)
+        if self._epoch_log.is_present(manifest.positions[-1]):
+            return manifest.number <= self.copies.common()
+        voters = self._peers.voters_of(self._epoch_log.at(manifest.positions[-1].sccs).configuration)
+        copies = sum(voter == self._peers.me or self._held.get(voter, 0) >= manifest.number for voter in voters)
+        is_disputed = self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
+        return copies >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
-    def confirmed_with(self, peer: PeerId) -> Head | None:
+    def confirmed_with(self, peer: PeerId) -> SnapshotManifest | None:
         """Return the newest snapshot that a majority holds once this voter has a copy, or else the confirmed one.
 
         Say that only A has snapshot 7, B is down, and C runs a release that cannot execute a call before it. C takes no
@@ -110,20 +110,20 @@ class Agreement:
         votes in the very write that gives it the state, and so every recovery still meets a replica with the state
         (S58). A disputed snapshot is not handed out so: if it is the damaged one, the copy would give it a majority.
         """
-        head, lane = self._snapshots.head, self._peers.lanes.get(peer)
-        if head is None or lane is None or not self._epoch_log.is_present(head.positions[-1]):
+        manifest, lane = self._snapshots.manifest, self._peers.lanes.get(peer)
+        if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
             return self.confirmed()
-        holders = sum(number >= head.number or at == lane for at, number in enumerate(self.holders.numbers))
-        is_disputed = self.holders.is_disputed() or self._snapshots.verdict(head).comparison is Comparison.DISPUTED
-        return head if holders >= quorums(self._n).majority and not is_disputed else self.confirmed()
+        copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.copies.numbers))
+        is_disputed = self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
+        return manifest if copies >= quorums(self._n).majority and not is_disputed else self.confirmed()
 
-    def agreed(self) -> Head | None:
+    def agreed(self) -> SnapshotManifest | None:
         """Return the confirmed snapshot if a majority has reported its hash.
 
         A learner copies no other. Say that A's state is damaged, and the learner D copies it. After D's promotion, A
         and D could be a majority for the wrong hash, and a healthy replica would stop as diverged.
         """
-        head = self.confirmed()
-        if head is None:
+        manifest = self.confirmed()
+        if manifest is None:
             return None
-        return head if self._snapshots.verdict(head).comparison is Comparison.AGREED else None
+        return manifest if self._snapshots.check_of(manifest).comparison is Comparison.AGREED else None

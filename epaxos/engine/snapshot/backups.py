@@ -16,8 +16,8 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.store import Head, no_state
-from epaxos.engine.snapshot.verdicts import Comparison
+from epaxos.engine.snapshot.checks import Comparison
+from epaxos.engine.snapshot.store import SnapshotManifest, no_state
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import PeerId
@@ -29,7 +29,7 @@ class BackupRange(NamedTuple):
 
     configuration: Configuration
     cluster_version: int
-    head: Head | None
+    snapshot_manifest: SnapshotManifest | None
     """The snapshot with which the backup begins, or None if it has the whole log."""
     is_disputed: bool
     """True if another voter has reported a different state for that snapshot, and no majority has decided."""
@@ -45,14 +45,14 @@ class BackupRange(NamedTuple):
     @property
     def checkpoint(self) -> int:
         """The number of the snapshot's checkpoint, or 0."""
-        return self.head.number if self.head else 0
+        return self.snapshot_manifest.number if self.snapshot_manifest else 0
 
 
 @dataclass(slots=True, unsafe_hash=True)
 class BeginBackup(Submit):
-    """An input: a Barrier. Where it executes, the engine pins the content of a backup for `holder`."""
+    """An input: a Barrier. Where it executes, the engine pins the content of a backup for `owner`."""
 
-    holder: PeerId
+    owner: PeerId
     """The id under which the pins are held. No peer has it."""
     pinned: Callable[[BackupRange], None]
     """Called before the reply, with the content that is pinned."""
@@ -69,7 +69,7 @@ class BeginStaleBackup:
 
     waiter: Waiter
     """It only learns of a failure."""
-    holder: PeerId
+    owner: PeerId
     pinned: Callable[[BackupRange], None]
 
 
@@ -77,7 +77,7 @@ class BeginStaleBackup:
 class Pin:
     """An input: renew the pins of a backup, on the snapshot of this checkpoint and on the log after it."""
 
-    holder: PeerId
+    owner: PeerId
     checkpoint: int
 
 
@@ -85,7 +85,7 @@ class Pin:
 class Unpin:
     """An input: a backup has ended, and its pins end with it."""
 
-    holder: PeerId
+    owner: PeerId
 
 
 class Backups:
@@ -109,34 +109,35 @@ class Backups:
             item.waiter.fail(0, 1, no_state())
             return
         content = self._choose()
-        self.pin(Pin(item.holder, content.checkpoint))
+        self.pin(Pin(item.owner, content.checkpoint))
         item.pinned(content)
 
     def pin(self, item: Pin) -> None:
         """Begin or renew the pins of a backup."""
-        self._checkpoints.retention.snapshot_pins.hold(item.holder, item.checkpoint, self._now_us())
-        self._checkpoints.retention.log_pins.hold(item.holder, item.checkpoint, self._now_us())
+        self._checkpoints.retention.snapshot_pins.hold(item.owner, item.checkpoint, self._now_us())
+        self._checkpoints.retention.log_pins.hold(item.owner, item.checkpoint, self._now_us())
 
     def unpin(self, item: Unpin) -> None:
         """End the pins of a backup."""
-        self._checkpoints.retention.snapshot_pins.release(item.holder, NEVER)
-        self._checkpoints.retention.log_pins.release(item.holder, NEVER)
+        self._checkpoints.retention.snapshot_pins.release(item.owner, NEVER)
+        self._checkpoints.retention.log_pins.release(item.owner, NEVER)
 
     def _choose(self) -> BackupRange:
         """Return the content of a backup that ends with the SCC that has executed last."""
-        applier, (head, is_disputed) = self._applier, self._snapshot()
+        applier, (snapshot_manifest, is_disputed) = self._applier, self._snapshot()
         return BackupRange(
             configuration=self._epoch_log.current.configuration,
             cluster_version=self._checkpoints.version,
-            head=head,
+            snapshot_manifest=snapshot_manifest,
             is_disputed=is_disputed,
             last_scc=applier.sccs,
             cursor=applier.cursor,
-            size_bytes=applier.logged_bytes + (head.size_bytes - head.positions[-1].logged_bytes if head else 0),
+            size_bytes=applier.logged_bytes
+            + (snapshot_manifest.size_bytes - snapshot_manifest.positions[-1].logged_bytes if snapshot_manifest else 0),
             newest_ms=applier.newest_ms,
         )
 
-    def _snapshot(self) -> tuple[Head | None, bool]:
+    def _snapshot(self) -> tuple[SnapshotManifest | None, bool]:
         """Return the snapshot to begin with, and whether it is disputed.
 
         Say that A and B report different hashes for it, and C is down. This replica's copy may be the damaged one, and
@@ -144,12 +145,15 @@ class Backups:
         compacted.
         """
         checkpoints = self._checkpoints
-        head = checkpoints.agreement.confirmed()
-        if head is None or head.number < checkpoints.retention.compacted:
-            head = checkpoints.snapshots.head
-        if head is None or checkpoints.snapshots.verdict(head).comparison is not Comparison.DISPUTED:
-            return head, False
-        return (head, True) if checkpoints.retention.compacted else (None, False)
+        snapshot_manifest = checkpoints.agreement.confirmed()
+        if snapshot_manifest is None or snapshot_manifest.number < checkpoints.retention.compacted:
+            snapshot_manifest = checkpoints.snapshots.manifest
+        if (
+            snapshot_manifest is None
+            or checkpoints.snapshots.check_of(snapshot_manifest).comparison is not Comparison.DISPUTED
+        ):
+            return snapshot_manifest, False
+        return (snapshot_manifest, True) if checkpoints.retention.compacted else (None, False)
 
 
 class _Barrier:

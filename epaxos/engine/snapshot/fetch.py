@@ -1,6 +1,6 @@
 """Fetching a snapshot, for a replica that needs records which its peers have compacted.
 
-The replica asks its peers in turn for an *offer*: the head of a snapshot. It requests the parts from the first that
+The replica asks its peers in turn for an *offer*: the manifest of a snapshot. It requests the parts from the first that
 answers, and writes them to its disk. Equal states may have different bytes, so all parts come from that one source.
 
 Say that C has 900 MB of A's snapshot when its own network fails for a minute. Starting over with B would waste them,
@@ -18,7 +18,7 @@ from typing import Final
 
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.snapshot.parts import SEAL_BYTES, checksum, seal
-from epaxos.engine.snapshot.store import Head
+from epaxos.engine.snapshot.store import SnapshotManifest
 from epaxos.ids import PeerId
 from epaxos.messages import Fetch, Part
 from epaxos.protocols.arrivals import Arrivals
@@ -51,8 +51,8 @@ class Transfer:
     Part 0 is the offer. The parts of the state follow, and then those of the source's `Protocol.memory`.
     """
 
-    def __init__(self, head: Head, offer: Part, now_us: int) -> None:
-        self.head = head
+    def __init__(self, manifest: SnapshotManifest, offer: Part, now_us: int) -> None:
+        self.manifest = manifest
         self.began_us = now_us
         self.size_bytes = 0
         """The size of the parts of the state that have arrived."""
@@ -74,12 +74,12 @@ class Transfer:
     def on_part(self, message: Part, now_us: int) -> bool:
         """Record the arrival of a part, and return whether it was awaited. The caller stores a part of the state."""
         part = message.part
-        if message.number != self.head.number or not (part in self._in_flight or part in self._lost):
+        if message.number != self.manifest.number or not (part in self._in_flight or part in self._lost):
             return False
         self._lost.pop(part, None)
         if part in self._in_flight:
             self._answered(part, now_us)
-        if part <= self.head.parts:
+        if part <= self.manifest.parts:
             self.size_bytes += len(message.data)
             self._checksum ^= checksum(part - 1, message.data)
         else:
@@ -108,7 +108,7 @@ class Transfer:
             else:
                 part, self._next = self._next, self._next + 1
             self._in_flight[part] = now_us
-            found.append(Fetch(number=self.head.number, part=part))
+            found.append(Fetch(number=self.manifest.number, part=part))
         return found
 
     def probe(self, now_us: int) -> Fetch:
@@ -120,7 +120,7 @@ class Transfer:
         part = next(reversed(self._in_flight))
         self._in_flight[part] = now_us
         self._repeated.add(part)
-        return Fetch(number=self.head.number, part=part)
+        return Fetch(number=self.manifest.number, part=part)
 
     @property
     def is_idle(self) -> bool:
@@ -135,15 +135,15 @@ class Transfer:
     @property
     def progress(self) -> str:
         """A text for the event log that says how much has arrived."""
-        return f"{self.size_bytes / 1e6:.1f} of {self.head.size_bytes / 1e6:.1f} MB"
+        return f"{self.size_bytes / 1e6:.1f} of {self.manifest.size_bytes / 1e6:.1f} MB"
 
     def memory(self) -> bytes | None:
         """Return the source's `Protocol.memory`, or None if the complete transfer fails its checksums."""
         data = b"".join(self._memory[part] for part in sorted(self._memory))
-        if self.head.checksum is None:
+        if self.manifest.checksum is None:
             return data
         memory = data[SEAL_BYTES:]
-        is_sound = self._checksum == self.head.checksum and data[:SEAL_BYTES] == seal(self._offer.data, memory)
+        is_sound = self._checksum == self.manifest.checksum and data[:SEAL_BYTES] == seal(self._offer.data, memory)
         return memory if is_sound else None
 
 
@@ -187,16 +187,14 @@ class SnapshotFetcher(Sleeper):
         """True if several requests in a row were not answered."""
         return now_us - self.received_us >= RETRY_US + self._retry_us()
 
-    def accepts(self, peer: PeerId, head: Head, now_us: int) -> bool:
+    def accepts(self, peer: PeerId, manifest: SnapshotManifest, now_us: int) -> bool:
         """Consider an offer. Return True if it should replace the transfer, or there is none."""
         if self.transfer is None:
             return True
-        if (peer, head) == (self.source, self.transfer.head):
+        if (peer, manifest) == (self.source, self.transfer.manifest):
             return False
         self._rival_us = min(self._rival_us, now_us)
-        return now_us - self._rival_us >= min(
-            max(RETRY_US, self.received_us - self.transfer.began_us), LOYALTY_US_MAX
-        )
+        return now_us - self._rival_us >= min(max(RETRY_US, self.received_us - self.transfer.began_us), LOYALTY_US_MAX)
 
     def proceed(self, now_us: int, unsynced_bytes: int) -> Requests:
         """Return the next requests, after the offer, a new part or a wait for the disk."""

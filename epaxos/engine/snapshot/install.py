@@ -15,24 +15,26 @@ from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.record_keys import Records, protocol_prefix, pulled_key
 from epaxos.engine.epochs.segment import Base
 from epaxos.engine.gate import Gate
-from epaxos.engine.snapshot.store import Head, fetched_records
+from epaxos.engine.snapshot.store import SnapshotManifest, fetched_records
 from epaxos.protocols.interface import Install, Now, Save, Start
 
 
-def head_records(head: Head, scc: int, logged_bytes: int) -> Records:
+def manifest_records(manifest: SnapshotManifest, scc: int, logged_bytes: int) -> Records:
     """Return the records that give a foreign snapshot the number `scc` in the own log, and compact all before it."""
     gone = Gone(scc, scc << SCC_BITS)
-    position = head.positions[-1]._replace(sccs=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
-    own = head._replace(positions=[position], configuration=None)
+    position = manifest.positions[-1]._replace(sccs=scc, logged_bytes=logged_bytes, cursor=gone.cursor)
+    own = manifest._replace(positions=[position], configuration=None)
     return {**fetched_records(own), **cut_record(gone)}
 
 
-def seed_records(configuration: Configuration, head: Head | None = None, base: Base | None = None) -> Records:
+def seed_records(
+    configuration: Configuration, manifest: SnapshotManifest | None = None, base: Base | None = None
+) -> Records:
     """Return the records of a new learner in that epoch. With a snapshot, its parts must be written as well."""
     records = Epoch(configuration, None).record()
-    if head is not None:
+    if manifest is not None:
         assert base is not None, "a snapshot comes with its base"
-        records |= head_records(head, 1, 0) | {pulled_key(1): base.encode()}
+        records |= manifest_records(manifest, 1, 0) | {pulled_key(1): base.encode()}
     return records
 
 

@@ -85,6 +85,6 @@ def checksum(index: int, part: bytes) -> int:
     return int.from_bytes(found.digest()[:8], "big")
 
 
-def seal(head: bytes, memory: bytes) -> bytes:
-    """Return the hash of the data that a transfer carries beside the state: the head, and `Protocol.memory`."""
-    return hashlib.sha256(head + memory).digest()[:SEAL_BYTES]
+def seal(manifest: bytes, memory: bytes) -> bytes:
+    """Return the hash of the data that a transfer carries beside the state: the manifest, and `Protocol.memory`."""
+    return hashlib.sha256(manifest + memory).digest()[:SEAL_BYTES]

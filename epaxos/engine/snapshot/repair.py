@@ -130,10 +130,10 @@ class Repair(Sleeper):
         return None
 
     def _offer_snapshot(self, now_us: int, covering: dict[bytes, int | None]) -> None:
-        """Send peers to the snapshot that replaces the damaged records, if it has waited long for other holders."""
+        """Send peers to the snapshot that replaces the damaged records, if it has waited long for other copies."""
         checkpoints, before = self._checkpoints, self._checkpoints.unserved
         waiting = [key for key, scc in self.pending.items() if scc == NEVER and now_us >= self._stranded_us]
-        newest = 0 if checkpoints.snapshots.head is None else checkpoints.snapshots.head.number
+        newest = 0 if checkpoints.snapshots.manifest is None else checkpoints.snapshots.manifest.number
         checkpoints.unreadable = max((each for key in waiting if 0 < (each := covering[key] or 0) <= newest), default=0)
         is_replaced = any((snapshot_of(key) or NEVER) < newest for key in waiting)
         checkpoints.is_stranded = is_replaced or checkpoints.unreadable > 0
@@ -161,7 +161,7 @@ class Repair(Sleeper):
 
     def _lacks_checkpoint(self, key: bytes, covering: int | None) -> bool:
         """True if only a snapshot that is not begun yet can replace the record."""
-        newest = self._checkpoints.snapshots.head
+        newest = self._checkpoints.snapshots.manifest
         if self.pending[key] != NEVER:
             return False
         if (number := snapshot_of(key)) is not None:
@@ -172,7 +172,7 @@ class Repair(Sleeper):
         """True if the record belongs to a dropped snapshot, or to the compacted log."""
         checkpoints = self._checkpoints
         if (number := snapshot_of(key)) is not None:
-            return number < min((head.number for head in checkpoints.snapshots.heads), default=0)
+            return number < min((manifest.number for manifest in checkpoints.snapshots.manifests), default=0)
         covering = self._first_covering(key)
         return covering is not None and covering <= checkpoints.retention.compacted
 

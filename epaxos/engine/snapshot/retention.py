@@ -81,14 +81,14 @@ class Retention:
 
         This also deletes the applied records up to the same point, and the older snapshot once it is not needed.
         """
-        heads, confirmed = self._snapshots.heads, self._agreement.confirmed()
+        manifests, confirmed = self._snapshots.manifests, self._agreement.confirmed()
         if (
-            len(heads) > 1
-            and confirmed is heads[-1]
-            and heads[0].number not in self._pinned(self.snapshot_pins, now_us, free_space)
+            len(manifests) > 1
+            and confirmed is manifests[-1]
+            and manifests[0].number not in self._pinned(self.snapshot_pins, now_us, free_space)
         ):
-            self._snapshots.drop(heads[0])
-        common = self._agreement.holders.common()
+            self._snapshots.drop(manifests[0])
+        common = self._agreement.copies.common()
         collectable = [position for position in self._positions if position.number <= common]
         if collectable and collectable[-1].number > self._collected and self._epoch_log.is_present(collectable[-1]):
             self._collected = collectable[-1].number
@@ -96,7 +96,7 @@ class Retention:
         if confirmed is None or version < COMPACTED_SINCE:
             return
         position = self._compactable(
-            collectable, min([heads[0].number, *self._pinned(self.log_pins, now_us, free_space)])
+            collectable, min([manifests[0].number, *self._pinned(self.log_pins, now_us, free_space)])
         )
         if position is not None and position.number > self.compacted:
             self.compacted = position.number
@@ -126,7 +126,7 @@ class Retention:
 
     def _compactable(self, collectable: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
         """Return the newest checkpoint of these, up to number `upto`, whose records the limits do not retain."""
-        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._agreement.holders.numbers), None
+        logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._agreement.copies.numbers), None
         oldest = self._positions.number - POSITIONS_MAX
         for position in collectable:
             room_bytes = self._limits.log_bytes

@@ -18,7 +18,7 @@ from typing import Final
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.snapshot.retention import Positions
-from epaxos.engine.snapshot.store import Head, Snapshots
+from epaxos.engine.snapshot.store import SnapshotManifest, Snapshots
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
 from epaxos.ids import Lane
 from epaxos.protocols.interface import NEVER
@@ -125,7 +125,7 @@ class Schedule(Sleeper):
     @property
     def _is_saved(self) -> bool:
         """True if no command has executed since the newest snapshot."""
-        return self._applier.commands == (self._snapshots.heads[-1].commands if self._snapshots.heads else 0)
+        return self._applier.commands == (self._snapshots.manifests[-1].commands if self._snapshots.manifests else 0)
 
     def watch(self, now_us: int) -> None:
         """Set the time of the next checkpoint, by the commands that have executed since the last snapshot.
@@ -153,17 +153,17 @@ class Schedule(Sleeper):
             self.is_wanted, self.wake_us = True, now_us + RETRY_US
 
     def _interval_bytes(self) -> int:
-        head = self._snapshots.head
-        if head is None:
+        manifest = self._snapshots.manifest
+        if manifest is None:
             return self._limits.checkpoint_bytes
-        commands = self._applier.commands - head.commands
-        are_large = self._applier.logged_bytes - head.positions[-1].logged_bytes >= LARGE_BYTES * commands
-        return interval_bytes(self._limits.checkpoint_bytes, head.size_bytes, are_large=are_large)
+        commands = self._applier.commands - manifest.commands
+        are_large = self._applier.logged_bytes - manifest.positions[-1].logged_bytes >= LARGE_BYTES * commands
+        return interval_bytes(self._limits.checkpoint_bytes, manifest.size_bytes, are_large=are_large)
 
-    def refresh(self, head: Head) -> bool:
+    def refresh(self, manifest: SnapshotManifest) -> bool:
         """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""
-        after_bytes = self._applier.logged_bytes - head.positions[-1].logged_bytes
-        if after_bytes <= max(self._limits.checkpoint_bytes, head.size_bytes // STALE_SHARE):
+        after_bytes = self._applier.logged_bytes - manifest.positions[-1].logged_bytes
+        if after_bytes <= max(self._limits.checkpoint_bytes, manifest.size_bytes // STALE_SHARE):
             return False
         self.is_wanted = not self._snapshots.is_busy
-        return self.is_wanted or self._snapshots.is_writing or head is not self._snapshots.head
+        return self.is_wanted or self._snapshots.is_writing or manifest is not self._snapshots.manifest

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.engine.alarms import Sleeper
-from epaxos.engine.submission import HurrySnapshot
+from epaxos.engine.submission import UnthrottleSnapshot
 from epaxos.protocols.interface import NEVER
 
 STEP_US: Final = 4_000
@@ -21,7 +21,7 @@ IDLE_STEPS: Final = 16
 """The number of steps that one turn takes at disk speed."""
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
-HURRY: Final = 4
+UNTHROTTLED_FACTOR: Final = 4
 """The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot."""
 LEAD: Final = 2
 """Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
@@ -35,7 +35,7 @@ class Pace(Sleeper):
     def __init__(self, step_bytes: int) -> None:
         self.wake_us = NEVER
         """The time of the next step."""
-        self.hurry_until_us = 0
+        self.unthrottled_until_us = 0
         """The time until which a peer or a restore waits for the snapshot, which is then written at disk speed."""
         self.is_fast = False
         """True if the last step was at disk speed, so that its records wait for no others."""
@@ -49,9 +49,9 @@ class Pace(Sleeper):
         """Begin a snapshot at this size of the log."""
         self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, 0, NEVER
 
-    def hurry(self, item: HurrySnapshot) -> None:
+    def unthrottle(self, item: UnthrottleSnapshot) -> None:
         """Write at the speed of the disk until the given time."""
-        self.hurry_until_us = item.until_us
+        self.unthrottled_until_us = item.until_us
 
     def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
         """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""
@@ -59,9 +59,9 @@ class Pace(Sleeper):
         self._owed_bytes += LEAD * grown_bytes
         if is_active:
             self._active_us = now_us
-        self.is_fast = now_us < self.hurry_until_us or now_us - self._active_us >= IDLE_US
+        self.is_fast = now_us < self.unthrottled_until_us or now_us - self._active_us >= IDLE_US
         size_bytes = 0
-        scale = HURRY if now_us < self.hurry_until_us else 1
+        scale = UNTHROTTLED_FACTOR if now_us < self.unthrottled_until_us else 1
         if unsynced_bytes >= scale * UNSYNCED_BYTES:
             self.wake_us = NEVER  # the sync brings the next turn
         elif self.wake_us == NEVER or self.wake_us <= now_us:

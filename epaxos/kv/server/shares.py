@@ -38,7 +38,7 @@ _TOO_MANY_MARKS: Final = Refused(
 )
 
 
-class Holder(Interface):
+class Client(Interface):
     """A connection, as its share sees it."""
 
     user: UserConfig | None
@@ -70,7 +70,7 @@ class Shares:
     """Tells whether a user may take more. `connected` is a live view of the replica's connections."""
 
     def __init__(
-        self, dispatcher: Keeper, limits: LimitsConfig, users: Sequence[UserConfig], connected: Collection[Holder]
+        self, dispatcher: Keeper, limits: LimitsConfig, users: Sequence[UserConfig], connected: Collection[Client]
     ) -> None:
         self._dispatcher = dispatcher
         self.reload(limits, users)
@@ -83,12 +83,12 @@ class Shares:
         self._limits = limits
         self._readers = [user for user in users if is_reader(user)]
 
-    def may_connect(self, holder: Holder, user: UserConfig) -> bool:
+    def may_connect(self, client: Client, user: UserConfig) -> bool:
         """True if a connection may log in as this user."""
         group, most = self._share(user, self._limits.connections)
         if user.is_free or len(self._connected) <= most:
             return True
-        held = Counter(each.user.name for each in self._connected if each.user is not None and each is not holder)
+        held = Counter(each.user.name for each in self._connected if each.user is not None and each is not client)
         return sum(held[each.name] for each in group) < most
 
     def open_session(self, user: UserConfig, session: SessionId) -> Refused | None:
@@ -104,18 +104,18 @@ class Shares:
         """Stop counting a session as in flight."""
         self._opening.get(session.tag, OrderedDict()).pop(session, None)
 
-    def watching(self, holder: Holder, item: Item) -> Item:
+    def watching(self, client: Client, item: Item) -> Item:
         """Return the item, or the refusal of a WATCH."""
         if not (isinstance(item, Local) and item.args[0].lower() == b"watch"):
             return item
-        keys = {key for key in item.args[1:] if key not in holder.watched}
-        if marks_bytes(keys) + marks_bytes(holder.watched) > FEW_MARKS_BYTES:
+        keys = {key for key in item.args[1:] if key not in client.watched}
+        if marks_bytes(keys) + marks_bytes(client.watched) > FEW_MARKS_BYTES:
             most_bytes = int(MARKS_SHARE * self._limits.pending_bytes)
             held_bytes = sum(marks_bytes(each.watched) for each in self._connected if each.watched)
             if held_bytes and held_bytes + marks_bytes(keys) > most_bytes:
                 detail = f"watched keys may take {most_bytes} bytes at a replica, a quarter of limits.pending_bytes"
                 return Refused(replies.failure(Rejected("too_large", detail)))
-        if not is_reader(holder.user):
+        if not is_reader(client.user):
             return item
         watchers = (each for each in self._connected if each.watched and is_reader(each.user))
         marks = Counter(key for each in watchers for key in keys.intersection(each.watched))

@@ -107,7 +107,7 @@ class Election(abc.ABC):
         state.unlinked.add(peer)
         if self._relies_on(peer):
             self._contact_us = None
-            self._hurry(state.rng.randrange(0, state.round_trip_us()))
+            self._shorten_timeout(state.rng.randrange(0, state.round_trip_us()))
 
     def _relies_on(self, peer: ReplicaId) -> bool:
         return peer == self.state.leader
@@ -119,9 +119,9 @@ class Election(abc.ABC):
         if self.state.leader is None and self._failures:
             self._failures = 0
             base_us = self.state.election_us()
-            self._hurry(base_us + self.state.rng.randrange(0, base_us))
+            self._shorten_timeout(base_us + self.state.rng.randrange(0, base_us))
 
-    def _hurry(self, us: int) -> None:
+    def _shorten_timeout(self, us: int) -> None:
         """Let the timeout end after `us` at the latest."""
         left_us = self._since_us + self._timeout_us - self.state.now.mono_us
         if us < left_us:

@@ -24,7 +24,7 @@ from epaxos.protocols.leader.leadership import Leadership
 from epaxos.protocols.leader.member import Role
 from epaxos.protocols.paxos.messages import Preempted, Prepare, Promise
 from epaxos.protocols.paxos.state import State
-from epaxos.protocols.paxos.synod import Decree, may_join
+from epaxos.protocols.paxos.synod import Decree, may_promise
 from epaxos.storage.damage import SpoiledRecord
 
 
@@ -170,7 +170,7 @@ class Elect(BallotElection):
         self._failures += 1
         pause_us = state.round_trip_us() << min(self._failures, DOUBLINGS_MAX)
         self._rest()
-        self._hurry(pause_us + state.rng.randrange(0, pause_us))
+        self._shorten_timeout(pause_us + state.rng.randrange(0, pause_us))
 
     # -- the acceptor
 
@@ -181,7 +181,7 @@ class Elect(BallotElection):
         """Promise, unless another leader lives or this replica is the better proposer."""
         state, ballot = self.state, message.ballot
         self._highest = max(self._highest, ballot)
-        if not may_join(state.term, ballot):
+        if not may_promise(state.term, ballot):
             self.refuse(peer)
         elif ballot < self._ballot:
             self.ask((peer,))

@@ -1,9 +1,9 @@
 """Single-decree Paxos, the Synod protocol: how one value is chosen (Lamport, "Paxos Made Simple"). Read this first.
 
 1. A proposer takes a ballot of its own and sends it to the acceptors.
-2. An acceptor that `may_join` promises to vote in no lower ballot, and reports its last vote.
+2. An acceptor that `may_promise` promises to vote in no lower ballot, and reports its last vote.
 3. With the reports of an election quorum, the proposer asks for votes on `Decree.value`.
-4. An acceptor that still `may_join` votes for it. With the votes of a commit quorum the value `is_chosen`.
+4. An acceptor that still `may_promise` votes for it. With the votes of a commit quorum the value `is_chosen`.
 
 Promises and votes are on disk before they are sent. Suppose that a value is chosen in ballot b. The election quorum of
 any higher ballot includes one of its voters, so the highest reported vote is of b or later. By induction all those
@@ -20,7 +20,7 @@ from epaxos.ids import Ballot, ReplicaId
 from epaxos.protocols.leader.entries import Entry
 
 
-def may_join(promised: Ballot, ballot: Ballot) -> bool:
+def may_promise(promised: Ballot, ballot: Ballot) -> bool:
     """True if an acceptor that has promised one ballot may promise, or vote in, another."""
     return ballot >= promised
 

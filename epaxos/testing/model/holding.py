@@ -25,17 +25,17 @@ KEPT = Kept(number=1, digest=0, deleted=0)
 class HoldingSite(Site):
     """One replica in a scope with one checkpoint."""
 
-    __slots__ = ("holders", "low_watermark")
+    __slots__ = ("copies", "low_watermark")
 
     def __init__(self, me: ReplicaId, n: int) -> None:
         self.low_watermark: Vector | None = None
         """The low watermark of the checkpoint, once it has executed here."""
-        self.holders: frozenset[ReplicaId] = frozenset()
+        self.copies: frozenset[ReplicaId] = frozenset()
         """The replicas that have executed it, as far as this one knows. It stays empty after garbage collection."""
         super().__init__(me, n, slow_disk=False, mortal=False, asked=True)
 
     def digest(self) -> bytes:
-        return super().digest() + bytes(sorted(self.holders))
+        return super().digest() + bytes(sorted(self.copies))
 
     def on_event(self, event: Event) -> list[Said]:
         if isinstance(event, Deliver) and event.message == KEPT:
@@ -59,10 +59,10 @@ class HoldingSite(Site):
         """Note that a replica holds the state. Once a majority does, garbage-collect up to the low watermark."""
         if self.protocol.state.collected == self.low_watermark:
             return []
-        self.holders |= {replica}
-        if self.low_watermark is None or len(self.holders) < quorums(self.n).majority:
+        self.copies |= {replica}
+        if self.low_watermark is None or len(self.copies) < quorums(self.n).majority:
             return []
-        self.holders = frozenset()
+        self.copies = frozenset()
         return self._carry_out(self.protocol.step(NOW, GarbageCollect(low_watermark=self.low_watermark)))
 
 

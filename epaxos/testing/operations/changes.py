@@ -149,7 +149,7 @@ def _set_up(world: World, name: str, flag: str) -> Host:
 
 
 def _start_learner(world: World, name: str = "") -> Host:
-    """Start a learner on a new host, which is sometimes unfit."""
+    """Start a learner on a new host, which is sometimes unhealthy."""
     host = _set_up(world, name, "--join")
     if world.rng.random() < 0.3:
         world.rng.choice([*mishaps.FAULTS, _take_client_port, _forget_password])(world, host)
@@ -221,7 +221,7 @@ async def _after(world: World, promoted: Sequence[Host], removed: Sequence[str])
     cluster = world.cluster
     for host in promoted:
         if faults := [each for each in world.troubles_of(host) if each.kind in _UNFIT]:
-            raise Violation(f"an unfit learner was promoted: {faults[0]}")
+            raise Violation(f"an unhealthy learner was promoted: {faults[0]}")
         if world.is_sound:
             await world.must(partial(world.writes, host), f"a new voter does not serve: {host}")
     for host in [host for host in cluster.hosts if host.name in removed and host not in cluster.voters]:

@@ -139,6 +139,6 @@ class Cluster:
 
 
 def _fit(voters: Sequence[tuple[str, str]], shown: Sequence[tuple[str, str]]) -> bool:
-    """True if a table shows these voters. It has no disk for a founder that its replica has never met."""
+    """True if a table shows these voters. It has no disk for an initial member that its replica has never met."""
     pairs = zip(voters, shown, strict=False)
     return len(voters) == len(shown) and all(row in ((name, disk), (name, "")) for (name, disk), row in pairs)

@@ -11,7 +11,7 @@ import trio
 
 from epaxos.client import Client, ResponseError
 from epaxos.config import Config
-from epaxos.engine.snapshot.store import HEADS, part_key, read_heads
+from epaxos.engine.snapshot.store import MANIFESTS, part_key, read_manifests
 from epaxos.errors import EpaxosError
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import mishaps
@@ -52,10 +52,10 @@ async def rot(world: World) -> None:
         return
     await mishaps.checkpoint(world)
     assert host.replica is not None and host.replica.store is not None
-    if not host.is_running or (heads := host.replica.store.get(HEADS)) is None:
+    if not host.is_running or (manifests := host.replica.store.get(MANIFESTS)) is None:
         return
     world.tell(f"damaged snapshot: {host}")
-    host.rotten = {part_key(head.number, 0) for head in read_heads(heads)}
+    host.rotten = {part_key(manifest.number, 0) for manifest in read_manifests(manifests)}
     if "checksum" not in (await world.run("backup", world.new_path("backup"), "--at", host.name)).last_words:
         host.rotten.clear()  # a newer snapshot has replaced them
         return

@@ -90,7 +90,7 @@ def show(narrator: Narrator, words: Words) -> Iterator[str]:
     for i, site in enumerate(narrator.cluster.sites):
         if site.up:
             checkpoints = site.engine.checkpoints
-            held = " ".join(str(head.number) for head in checkpoints.snapshots.heads)
+            held = " ".join(str(manifest.number) for manifest in checkpoints.snapshots.manifests)
             yield (
                 f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}}"
                 f" compacted={checkpoints.retention.compacted} incarnation={site.incarnation}"

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import assert_never
 
 from epaxos.engine.batching.pressure import MemoryFull
-from epaxos.engine.epochs.fitness import PeerFitness
+from epaxos.engine.epochs.health import PeerHealth
 from epaxos.engine.snapshot.backups import BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.submission import (
     Backlog,
@@ -20,7 +20,6 @@ from epaxos.engine.submission import (
     Clock,
     Damaged,
     GiveUpLeases,
-    HurrySnapshot,
     PeerEpoch,
     PullFrom,
     SaveRecord,
@@ -28,6 +27,7 @@ from epaxos.engine.submission import (
     StaleRead,
     Submit,
     Synced,
+    UnthrottleSnapshot,
     Version,
 )
 from epaxos.engine.turn import Input
@@ -138,11 +138,13 @@ class Tape:
                 yield events.Measure(me, peer, rtt_us)
             case Heard(peer=peer, is_sending=is_sending):
                 yield events.Hear(me, peer, is_sending)
-            case Version() | Change() | PeerEpoch() | PeerFitness() | PullFrom() | GiveUpLeases():
+            case Version() | Change() | PeerEpoch() | PeerHealth() | PullFrom() | GiveUpLeases():
                 pass  # a run on tape has one release and one epoch
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
-            case MemoryFull() | HurrySnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord():
+            case (
+                MemoryFull() | UnthrottleSnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord()
+            ):
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
             case Damaged() | Scrubbed():
                 raise NotImplementedError(f"seeds now damage records: give {item} an event in testing/events.py")

@@ -6,7 +6,7 @@ from statistics import mean
 
 import pytest
 
-from epaxos.bench.harness.conditions import SEGMENT_BYTES, UncleanBench, links_of
+from epaxos.bench.harness.conditions import SEGMENT_BYTES, LossyBench, links_of
 from epaxos.topology import load
 from epaxos.topology.lab.router import MTU, Way
 
@@ -15,7 +15,7 @@ MATRIX = load("gryff5", ["CA", "VA", "IR"])
 
 def delays_us(conditions, gap_us, segments=1):
     """Return how long each of many messages from CA to VA takes in virtual time."""
-    network = UncleanBench(MATRIX).network
+    network = LossyBench(MATRIX).network
     network.change(0, 1, links_of(MATRIX, conditions)["CA", "VA"])
     return [network.arrivals(0, 1, at, "", segments * SEGMENT_BYTES)[0] - at for at in range(0, 4000 * gap_us, gap_us)]
 

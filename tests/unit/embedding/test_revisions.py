@@ -280,7 +280,9 @@ def mixed(chunks, *commands):
     head = SimpleNamespace(commands=0, positions=[CheckpointPosition(1, 0, 0, 0, 0, 0)])
     parts = [part for _, part in plain_parts([Sessions().save(), *chunks])]
     batch = Batch.of(BatchNumber(0, 0, 0), pack_commands(bytes(16), [(Entry(1, 0, b"", each),) for each in commands]))
-    return mixed_methods(Backup(SimpleNamespace(head=head), lambda: iter(parts), lambda: iter([(None, batch)])))
+    return mixed_methods(
+        Backup(SimpleNamespace(snapshot_manifest=head), lambda: iter(parts), lambda: iter([(None, batch)]))
+    )
 
 
 @pytest.mark.parametrize("has_marks", [False, True])

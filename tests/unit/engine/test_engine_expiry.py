@@ -235,7 +235,7 @@ def test_a_snapshot_says_how_late_it_was(protocol: str) -> None:
     newest_ms = cluster.sites[0].engine.applier.newest_ms
     cluster.crash(0)
     engine = cluster.restart(0).engine
-    assert engine.checkpoints.snapshots.head is not None
+    assert engine.checkpoints.snapshots.manifest is not None
     assert engine.applier.newest_ms == newest_ms > 0
 
 

@@ -13,10 +13,10 @@ from epaxos.engine.epochs.record_keys import EPOCHS, epoch_key
 from epaxos.engine.epochs.segment import LogSegment, Scc
 from epaxos.engine.gate import Gate
 from epaxos.engine.learner.staging import Staged, staged_records
-from epaxos.engine.snapshot.holders import SnapshotHolders
+from epaxos.engine.snapshot.checks import CHECKS
+from epaxos.engine.snapshot.copies import SnapshotCopies
 from epaxos.engine.snapshot.parts import checksum
-from epaxos.engine.snapshot.store import HEADS
-from epaxos.engine.snapshot.verdicts import VERDICTS
+from epaxos.engine.snapshot.store import MANIFESTS
 from epaxos.engine.submission import Change
 from epaxos.errors import MachineError, Rejected, StorageError, Unknown
 from epaxos.ids import InstanceId
@@ -29,7 +29,7 @@ from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
 from epaxos.testing.conformance import write_batch
 from tests.support.epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
-from tests.support.fetching import SOUND, balance, half_fetched, run
+from tests.support.fetching import HEALTHY, balance, half_fetched, run
 
 NEWER = 99
 
@@ -37,8 +37,8 @@ NEWER = 99
 @pytest.mark.parametrize(
     ("key", "record"),
     [
-        (HEADS, [NEWER]),
-        (VERDICTS, [NEWER]),
+        (MANIFESTS, [NEWER]),
+        (CHECKS, [NEWER]),
         (CUT, [NEWER, 0, 0]),
         (epoch_key(EPOCHS, 1), [NEWER, b""]),
     ],
@@ -90,13 +90,13 @@ def test_a_part_of_another_snapshot_is_not_taken() -> None:
     cluster = half_fetched("epaxos")
     fetcher = cluster.sites[2].engine.checkpoints.fetcher
     assert fetcher.transfer is not None and fetcher.source is not None
-    head, before = fetcher.transfer.head, fetcher.transfer.size_bytes
-    for part in range(1, head.parts + 1):
-        other = Part(number=head.number + 1, part=part, parts=head.parts + 1, data=b"of another snapshot")
+    manifest, before = fetcher.transfer.manifest, fetcher.transfer.size_bytes
+    for part in range(1, manifest.parts + 1):
+        other = Part(number=manifest.number + 1, part=part, parts=manifest.parts + 1, data=b"of another snapshot")
         cluster.turn(2, Receive(peer=fetcher.source, message=other))
     assert fetcher.transfer.size_bytes == before
     run(cluster, 20)
-    assert balance(cluster, 2) == SOUND
+    assert balance(cluster, 2) == HEALTHY
 
 
 def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
@@ -167,14 +167,14 @@ def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path:
 @pytest.mark.parametrize("n", range(2, 8))
 @pytest.mark.parametrize("me", [0, None], ids=["voter", "learner"])
 def test_a_state_is_agreed_or_outvoted_by_exactly_a_majority_of_the_voters(n: int, me: int | None) -> None:
-    same, other = SnapshotHolders(me, n), SnapshotHolders(me, n)
-    for holders in (same, other):
-        holders.on_held(me, Kept(number=1, digest=1, deleted=0))
+    same, other = SnapshotCopies(me, n), SnapshotCopies(me, n)
+    for copies in (same, other):
+        copies.on_held(me, Kept(number=1, digest=1, deleted=0))
     for count, lane in enumerate(range(me is not None, n), 1):
         same.on_held(lane, Kept(number=1, digest=1, deleted=0))
         other.on_held(lane, Kept(number=1, digest=2, deleted=0))
         assert same.is_agreed(1) == (count + (me is not None) > n // 2)
-        assert other.is_outvoted(1) == (count > n // 2)
+        assert other.has_diverged(1) == (count > n // 2)
 
 
 def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:

@@ -20,6 +20,8 @@ class BehindTheLog(Invariant):
         if not disks:
             return
         disk = disks[incarnation.replica]
-        head = Snapshots(disk, 1).head
-        if (head is None or head.positions[-1].sccs < sccs) and not any(disk.scan(scc_key(APPLIED, sccs), APPLIED_END)):
+        manifest = Snapshots(disk, 1).manifest
+        if (manifest is None or manifest.positions[-1].sccs < sccs) and not any(
+            disk.scan(scc_key(APPLIED, sccs), APPLIED_END)
+        ):
             raise self.no(f"the database of {incarnation} has {sccs} SCCs, and its log has synced fewer")

@@ -10,8 +10,8 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
-from epaxos.engine.snapshot.store import read_heads
-from epaxos.engine.snapshot.verdicts import VERDICTS, read_verdicts
+from epaxos.engine.snapshot.checks import CHECKS, read_checks
+from epaxos.engine.snapshot.store import read_manifests
 from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
@@ -123,7 +123,7 @@ class UnderTheLowWatermark(Invariant):
 class ConfirmedOffers(Invariant):
     """A snapshot is offered only after a majority of its own epoch's voters has held it, or a later one.
 
-    An offer that comes too early is rare. So a verdict that would allow one is judged too, as soon as a disk has it.
+    An offer that comes too early is rare. So a check that would allow one is judged too, as soon as a disk has it.
     """
 
     name = "confirmed_offers"
@@ -143,18 +143,18 @@ class ConfirmedOffers(Invariant):
     def shared(self, incarnation: Incarnation, message: Kept | Part) -> None:
         name = ascii_uppercase[incarnation.replica]
         self._held[name] = max(self._held[name], message.number)
-        if isinstance(message, Part) and not message.part and (found := read_heads(message.data)[0].configuration):
+        if isinstance(message, Part) and not message.part and (found := read_manifests(message.data)[0].configuration):
             holders = [each for each in found.names if self._held[each] >= message.number]
             if len(holders) < quorums(found.n).majority:
                 raise self.no(
                     f"{incarnation} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}"
                 )
-        if isinstance(message, Kept) and (founders := len(self.record.replicas())):
-            self._judge_verdicts(incarnation, quorums(min((founders, *self._sizes))).majority)
+        if isinstance(message, Kept) and (initial_members := len(self.record.replicas())):
+            self._judge_checks(incarnation, quorums(min((initial_members, *self._sizes))).majority)
 
-    def _judge_verdicts(self, incarnation: Incarnation, majority: int) -> None:
-        """A verdict does not name its epoch, so `majority` is the smallest of any."""
-        for (number, _), verdict in read_verdicts(self.record.disks()[incarnation.replica].get(VERDICTS)).items():
+    def _judge_checks(self, incarnation: Incarnation, majority: int) -> None:
+        """A check does not name its epoch, so `majority` is the smallest of any."""
+        for (number, _), check in read_checks(self.record.disks()[incarnation.replica].get(CHECKS)).items():
             holders = sum(held >= number for held in self._held.values())
-            if verdict.is_confirmed and holders < majority:
+            if check.is_confirmed and holders < majority:
                 raise self.no(f"{incarnation} takes snapshot {number} for confirmed, which only {holders} have held")

@@ -1,4 +1,4 @@
-"""The stored verdicts of a replica's peers on its snapshots: whether enough voters hold one, and with the same state.
+"""The stored checks of a replica's peers on its snapshots: whether enough voters hold one, and with the same state.
 
 Say that A has heard B's announcement of the same snapshot, and then B dies and A restarts. Without a record, A could
 not know that a majority had that state, and would offer it to no new replica, not even to the one that is to replace B.
@@ -6,7 +6,7 @@ not know that a majority had that state, and would offer it to no new replica, n
 Earlier releases ignore the record, and may replace the snapshots meanwhile. So each row names its snapshot by
 checkpoint and hash.
 
-`Checkpoints` reaches the verdicts, and `Snapshots` stores them.
+`Checkpoints` reaches the checks, and `Snapshots` stores them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import cbor2
 from epaxos import cbor
 from epaxos.storage.damage import newer
 
-VERDICTS: Final = b"s\0\0"
+CHECKS: Final = b"s\0\0"
 """Key of the record. It sorts before all parts. Value: CBOR [version, [checkpoint, hash, confirmed, comparison], …]."""
 VERSION: Final = 1
 
@@ -34,32 +34,34 @@ class Comparison(IntEnum):
     """A voter has reported another hash, and no majority this one."""
     AGREED = 2
     """A majority has reported this hash."""
-    OUTVOTED = 3
+    DIVERGED = 3
     """The replica has diverged, at this snapshot or possibly before it."""
 
 
-class Verdict(NamedTuple):
-    """The verdict on one snapshot."""
+class SnapshotCheck(NamedTuple):
+    """The check of one snapshot."""
 
     is_confirmed: bool = False
     """True once a majority of the voters of its epoch has held it, or a later one. It may then replace the log."""
     comparison: Comparison = Comparison.OPEN
 
 
-Verdicts = Mapping[tuple[int, int], Verdict]
-"""The verdict on each snapshot, by its (checkpoint, hash)."""
+SnapshotChecks = Mapping[tuple[int, int], SnapshotCheck]
+"""The check of each snapshot, by its (checkpoint, hash)."""
 
 
-def verdicts_record(verdicts: Verdicts) -> bytes:
-    """Return the record of these verdicts."""
-    return cbor.dumps([VERSION, *([*key, each.is_confirmed, int(each.comparison)] for key, each in verdicts.items())])
+def checks_record(checks: SnapshotChecks) -> bytes:
+    """Return the record of these checks."""
+    return cbor.dumps([VERSION, *([*key, each.is_confirmed, int(each.comparison)] for key, each in checks.items())])
 
 
-def read_verdicts(record: bytes | None) -> Verdicts:
-    """Return the verdicts in a record, or none without one. Raises StorageError if a newer release has written it."""
+def read_checks(record: bytes | None) -> SnapshotChecks:
+    """Return the checks in a record, or none without one. Raises StorageError if a newer release has written it."""
     if record is None:
         return {}
     version, *rows = cbor2.loads(record)
     if version != VERSION:
-        raise newer("the verdicts on snapshots", version, VERSION)
-    return {(number, digest): Verdict(is_confirmed, Comparison(found)) for number, digest, is_confirmed, found in rows}
+        raise newer("the checks of snapshots", version, VERSION)
+    return {
+        (number, digest): SnapshotCheck(is_confirmed, Comparison(found)) for number, digest, is_confirmed, found in rows
+    }

@@ -1,6 +1,6 @@
-"""Measures the fitness of this replica, and keeps the reports of its peers.
+"""Measures the health of this replica, and keeps the reports of its peers.
 
-`Engine` passes in each write batch, each acknowledgement and each `PeerFitness`. `Preflight` judges a change by the
+`Engine` passes in each write batch, each acknowledgement and each `PeerHealth`. `Preflight` judges a change by the
 results. The readiness check asks whether the disk or the execution here lags behind those of the peers. That only tells
 clients to go elsewhere: the replica still votes and serves.
 """
@@ -13,7 +13,7 @@ from typing import Final
 
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.batching.pressure import MemoryPressure, Pressure, pressure
-from epaxos.engine.epochs.fitness import LAG_MAX_US, Fitness, Lag, PeerFitness
+from epaxos.engine.epochs.health import LAG_MAX_US, Lag, PeerHealth, ReplicaHealth
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.learner.pull import PullClient
@@ -32,10 +32,10 @@ FASTER: Final = 3
 """A peer is faster if its writes take this many times less. On equal disks a write lasts one sync or two."""
 STALE_US: Final = 30_000_000
 """The time for which a measurement counts while nothing is written."""
-_UNREPORTED: Final = Fitness()
+_UNREPORTED: Final = ReplicaHealth()
 
 
-class FitnessMeter:
+class HealthMeter:
     """The condition of this replica, and the last known one of each peer."""
 
     def __init__(
@@ -58,7 +58,7 @@ class FitnessMeter:
         self._memory = memory
         self._reserve_bytes = limits.reserve_bytes
         self.write_times = WriteTimes()
-        self._reports: dict[PeerId, Fitness] = {}
+        self._reports: dict[PeerId, ReplicaHealth] = {}
         """The last report of each peer."""
         self.received_us: dict[PeerId, int] = {}
         """The time at which each peer's last report arrived."""
@@ -66,15 +66,15 @@ class FitnessMeter:
         self._unsynced: tuple[int | None, int] = (None, 0)
         """The oldest write batch that was not durable at the last report, and when it was first seen."""
 
-    def on_peer_fitness(self, item: PeerFitness) -> None:
+    def on_peer_health(self, item: PeerHealth) -> None:
         """Take the report of a peer. Reports are regular, so they also time this replica's own measurements."""
         now_us = self._out.now.mono_us
-        self._reports[item.peer], self.received_us[item.peer] = item.fitness, now_us
-        (self._peers.stalled.add if item.fitness.is_disk_stalled else self._peers.stalled.discard)(item.peer)
+        self._reports[item.peer], self.received_us[item.peer] = item.health, now_us
+        (self._peers.stalled.add if item.health.is_disk_stalled else self._peers.stalled.discard)(item.peer)
         most = self.most_executed()
         self._lags[self._peers.me].measure(now_us, self._applier.commands, most)
-        if item.fitness.executed is not None:
-            self._lags[item.peer].measure(now_us, item.fitness.executed, most)
+        if item.health.executed is not None:
+            self._lags[item.peer].measure(now_us, item.health.executed, most)
         if self._unsynced[0] != self._out.gate.oldest_unsynced:
             self._unsynced = self._out.gate.oldest_unsynced, now_us
 
@@ -87,18 +87,18 @@ class FitnessMeter:
         linked = self._peers.linked.intersection(self._peers.lanes)
         return max([self._applier.commands, *(self.report(peer).executed or 0 for peer in linked)])
 
-    def fitness(self, now_us: int) -> Fitness:
+    def health(self, now_us: int) -> ReplicaHealth:
         """Return the condition of this replica."""
         checkpoints, transfer = self._checkpoints, self._checkpoints.fetcher.transfer
         offered_bytes = checkpoints.fetcher.offered_bytes if checkpoints.needs_snapshot and transfer is None else 0
         unsynced, since_us = self._unsynced
         is_waiting = unsynced is not None and unsynced == self._out.gate.oldest_unsynced
         current_us = self._pull_client.current_us if self._epoch_log.current.lane is None else None
-        return Fitness(
+        return ReplicaHealth(
             executed=self._applier.commands,
             lacks_state=checkpoints.needs_snapshot,
             fetched_bytes=0 if transfer is None else transfer.size_bytes,
-            fetch_bytes=0 if transfer is None else transfer.head.size_bytes,
+            fetch_bytes=0 if transfer is None else transfer.manifest.size_bytes,
             oversized_bytes=offered_bytes if offered_bytes > checkpoints.free_space.free_bytes else 0,
             is_disk_stalled=is_waiting and now_us - since_us > LAG_MAX_US,
             is_disk_full=pressure(checkpoints.free_space, self._reserve_bytes) is Pressure.FULL,
@@ -113,9 +113,9 @@ class FitnessMeter:
         """Return the measurement of a replica's lag. Asking adds no entry: the shell does so between turns."""
         return self._lags.get(peer) or Lag()
 
-    def report(self, peer: PeerId) -> Fitness:
+    def report(self, peer: PeerId) -> ReplicaHealth:
         """Return the present condition of this replica, or the last reported one of a peer."""
-        return self.fitness(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
+        return self.health(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
 
     # -- this replica beside its peers, for its readiness
 

@@ -1,10 +1,10 @@
-"""The fitness of replicas to vote: their own reports, and how far their execution lags.
+"""The health of replicas to vote: their own reports, and how far their execution lags.
 
 An epoch serves only once a quorum of its voters has executed the Stop, the command that ends the epoch before, and
 written it to disk. Say that B is down, and C has discarded its state. A and C still commit writes, since C votes. But C
 cannot execute a Stop, so after one A would be alone. A cluster that serves proves nothing about its next epoch.
 
-`FitnessMeter` makes this replica's report, and keeps those of its peers, which arrive as `PeerFitness`. Between
+`HealthMeter` makes this replica's report, and keeps those of its peers, which arrive as `PeerHealth`. Between
 replicas, the fields travel in a `Report` (`peers/report.py`), which `membership/role.py` builds and reads.
 """
 
@@ -22,11 +22,11 @@ REPORT_US: Final = 500_000
 
 
 def has_little_lag(lag_us: int | None, rtt_us: int) -> bool:
-    """True if a learner's `Fitness.lag_us` is small. The measurement takes two round trips."""
+    """True if a learner's `ReplicaHealth.lag_us` is small. The measurement takes two round trips."""
     return lag_us is not None and lag_us <= LAG_MAX_US + 2 * min(rtt_us, LAG_MAX_US // 2)
 
 
-class Fitness(NamedTuple):
+class ReplicaHealth(NamedTuple):
     """The condition of one replica. A field that the replica's release does not report has its default."""
 
     executed: int | None = None
@@ -58,11 +58,11 @@ class Fitness(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class PeerFitness:
+class PeerHealth:
     """An input: a peer has just been heard, and this is its condition."""
 
     peer: PeerId
-    fitness: Fitness
+    health: ReplicaHealth
 
 
 class Lag:

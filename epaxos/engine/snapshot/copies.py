@@ -4,8 +4,8 @@
 
 A *checkpoint* is a point in the order at which all replicas must have the same state. Each announces the hash of its
 snapshot there. The hashes differ if a state machine is not deterministic, or if memory is damaged. Only hashes of the
-same `snapshot_version` and layout are compared (`Head.version`), since two releases of a program may write one state in
-different ways.
+same `snapshot_version` and layout are compared (`SnapshotManifest.version`), since two releases of a program may write
+one state in different ways.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def version_of(held: Kept) -> int:
     return held.version if isinstance(held, KeptAs) else 0
 
 
-class SnapshotHolders:
+class SnapshotCopies:
     """The snapshots that the voters of one epoch have announced, by lane. A learner is `None`, and has no vote."""
 
     def __init__(self, me: ReplicaId | None, n: int) -> None:
@@ -41,7 +41,7 @@ class SnapshotHolders:
         self.compacted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log."""
         self.versions = [0] * n
-        """For each replica, the `Head.version` of its newest snapshot."""
+        """For each replica, the `SnapshotManifest.version` of its newest snapshot."""
         self._digests: dict[int, dict[ReplicaId | None, tuple[int, int]]] = {}
         """Checkpoint -> replica -> (snapshot version, hash)."""
 
@@ -95,7 +95,7 @@ class SnapshotHolders:
         """True if a majority has reported this replica's state at a checkpoint."""
         return self._votes(number)[0] >= self._majority
 
-    def is_outvoted(self, number: int) -> bool:
+    def has_diverged(self, number: int) -> bool:
         """True if a majority agrees on a state that this replica does not have."""
         return max(self._votes(number)[1], default=0) >= self._majority
 
