@@ -23,7 +23,7 @@ from epaxos.engine.epochs.history import Epoch
 from epaxos.engine.epochs.lease_table import LEASE_MAX_US, SHUTDOWN, LeasedPrefix, LeaseTable
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.leases.revocations import Revocation
-from epaxos.engine.snapshot.checks import VERDICTS
+from epaxos.engine.snapshot.checks import CHECKS
 from epaxos.engine.snapshot.store import CONDITION, part_key
 from epaxos.engine.submission import Change
 from epaxos.kv.machine import Kv
@@ -164,7 +164,7 @@ def test_a_majority_decides_a_dispute(names: str) -> None:
     cluster = damaged(3, after=1, **COMPACTING)
     rewrite(cluster, 1, CONDITION, None)  # as if B had stopped before it heard the others
     for i in range(3) if "C" in names else [1]:  # three disks show the majority without a verdict
-        rewrite(cluster, i, VERDICTS, None)
+        rewrite(cluster, i, CHECKS, None)
     assert fields(recovered(cluster, names), "state complete diverged disputed") == ["sound", True, ["B"], []]
 
 
@@ -236,7 +236,7 @@ def test_a_flexible_commit_quorum_may_miss_half_of_the_voters() -> None:
 
 
 class Directories:
-    """Writes the directories of the founders A, B and C, and of replicas that joined. No replica runs."""
+    """Writes the directories of the initial members A, B and C, and of replicas that joined. No replica runs."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -259,9 +259,9 @@ class Directories:
             with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
                 trio.run(mounted.peer_records.remember, {key: PeerRecord(self.disks[other], 1)})
 
-    def inform(self, place: str, *founders: str) -> None:
+    def inform(self, place: str, *initial_members: str) -> None:
         """Give a learner the configuration of epoch 0. Founders that are no place were never met."""
-        voters = tuple(Member(lane, each[0], self.disks.get(each, "")) for lane, each in enumerate(founders))
+        voters = tuple(Member(lane, each[0], self.disks.get(each, "")) for lane, each in enumerate(initial_members))
         records = Epoch(Configuration(0, "epaxos", voters, len(voters)), None).record()
         with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:
             mounted.store.write(WriteBatch(tuple(records.items()), (), 1))

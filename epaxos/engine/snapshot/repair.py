@@ -10,7 +10,7 @@ and peers. A record that no checkpoint replaces, such as a term, stays reported 
 
 VA is down, and IR lacks the batch whose record is damaged at CA. IR cannot reach the checkpoint, so CA's new snapshot
 never gets a majority. After `STRANDED_US`, CA announces that part of its log as deleted, and offers IR the snapshot
-which IR's own copy confirms (`Checkpoints.confirmed_with`).
+which IR's own copy confirms (`Agreement.confirmed_with`).
 
 The shell passes in `Damaged` for whatever a scrub or any other read has met, and `Scrubbed` after each scrub.
 """
