@@ -61,7 +61,8 @@ def death(faults: Result) -> Pieces:
     )
     yield (
         f"When a site dies, a hot key waits up to {whole_ms(outsider.ours)} ms, or"
-        f" {whole_ms(max(member.ours, leader.ours))} ms if that site is in [the fixed quorum](docs/explanation/hot-keys.md)."
+        f" {whole_ms(max(member.ours, leader.ours))} ms if that site is in"
+        " [the fixed quorum](docs/explanation/hot-keys.md)."
         f" Under Raft it waits {whole_ms(max(member.raft, outsider.raft))} ms for a dead follower, and"
         f" {whole_ms(leader.raft)} ms for a dead leader (simulated, {faults['options']['rate_per_s']:g} commands/s"
         " a site)."

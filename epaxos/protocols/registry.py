@@ -45,7 +45,7 @@ class ProtocolSpec(NamedTuple):
     is_flexible: bool = False
     """True if its options are `quorums.commit_options`."""
     core: str = ""
-    """If its options name a fixed quorum: the name of a function from the options to the bitmap of the fixed quorum's members."""
+    """If its options name a fixed quorum: the name of a function from the options to its bitmap."""
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""
@@ -57,7 +57,8 @@ class ProtocolSpec(NamedTuple):
         if self.is_flexible and options:
             return f"{text} and a commit quorum of {self.quorums(len(voters), options).commit}"
         if self.core and (core := resolve(self.core)(options)):
-            return f"{text} and the fixed quorum {' '.join(name for lane, name in enumerate(voters) if core >> lane & 1)}"
+            names = " ".join(name for lane, name in enumerate(voters) if core >> lane & 1)
+            return f"{text} and the fixed quorum {names}"
         return text
 
     def build(self, config: ProtocolConfig, rng: Random, log: LogView) -> tuple[Protocol, Executor]:

@@ -66,7 +66,7 @@ class Typed(NamedTuple):
         return cls(commands, shown, block.kind.endswith(" varies"))
 
     def alike(self, text: str) -> str:
-        """The text without what may differ: numbers, and the column of a fixed quorum that an idle cluster has chosen."""
+        """The text without what may differ: numbers, and the column of a fixed quorum in an idle cluster."""
         if not self.varies:
             return text
         lines = (" ".join(_NUMBER.sub("#", line).split()) for line in text.splitlines())

@@ -71,7 +71,10 @@ async def test_a_hot_key_brings_a_core_that_the_table_shows(autojump_clock: Mock
         shown = table([replica.status() for replica in cluster.replicas.values()], cluster.config.names)
     assert " fixed quorum " in shown and shown.count(" VA,IR ") == 3
     assert took_s == pytest.approx({"CA": 0.18, "VA": 0.08, "IR": 0.08}, abs=0.01), "one virtual round trip to the core"
-    assert cluster.events("CA", "epoch_entered")[-1]["text"] == "epaxos with the voters CA VA IR and the fixed quorum VA IR"
+    assert (
+        cluster.events("CA", "epoch_entered")[-1]["text"]
+        == "epaxos with the voters CA VA IR and the fixed quorum VA IR"
+    )
 
 
 @pytest.mark.parametrize("protocol", [name for name, spec in PROTOCOLS.items() if spec.has_leader])

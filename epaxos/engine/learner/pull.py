@@ -23,7 +23,7 @@ from epaxos.engine.epochs.segment import LogSegment, decoding
 from epaxos.engine.learner.serve import HOLD_US, Answer
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.fetch import RETRY_US_MAX, POLL_US, SLACK_US
+from epaxos.engine.snapshot.fetch import POLL_US, RETRY_US_MAX, SLACK_US
 from epaxos.engine.snapshot.parts import checksum
 from epaxos.errors import ProtocolError
 from epaxos.ids import PeerId

@@ -73,7 +73,8 @@ class PyConflictIndex:
         return deps
 
     def preaccept(self, id_: InstanceId, batch: Batch, init_dep: Vector) -> Vector:
-        """Register an instance at another replica. Return the acknowledgement: `init_dep` joined with the conflicts here.
+        """Register an instance at another replica. Return the acknowledgement: `init_dep` joined with the conflicts
+        here.
 
         The entry of the id's own lane stays as its coordinator set it (D2). PreAccepts may overtake each other. If A.6
         arrives before A.5, the acknowledgement of A.5 would otherwise name A.6, which covers A.5 itself.

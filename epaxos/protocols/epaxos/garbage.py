@@ -7,14 +7,14 @@ watermark* has one slot for each lane, and all instances up to it have executed 
 *collected* once it has left the conflict index (`deps`), and *compacted* once its records may be deleted. `initDep` is
 the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
 
-No id may ever leave a replica's acknowledgements of PreAccept (D3). Say that A and B have dropped the old write y from their
-indexes, and decide a conflicting x without naming y. A replies to its client and dies. C still knows y, and recovers x.
-It sees a decided y with no order between the two, concludes that x cannot have been decided, and makes it a NOP (S46).
-The low watermark keeps an id in the acknowledgements after the index has dropped it:
+No id may ever leave a replica's acknowledgements of PreAccept (D3). Say that A and B have dropped the old write y from
+their indexes, and decide a conflicting x without naming y. A replies to its client and dies. C still knows y, and
+recovers x. It sees a decided y with no order between the two, concludes that x cannot have been decided, and makes it a
+NOP (S46). The low watermark keeps an id in the acknowledgements after the index has dropped it:
 
 - From its execution of a checkpoint on, a replica names the checkpoint's low watermark in every `initDep` and every
-  acknowledgement of PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict as well,
-  and they would turn a fast decision into a NOP.
+  acknowledgement of PreAccept (D6). Answers to Validate name no low watermark: it covers commands that do not conflict
+  as well, and they would turn a fast decision into a NOP.
 - Once a majority holds the snapshot, the ids up to the low watermark leave the index. The checkpoint itself stands
   above its low watermark. It conflicts with every command, so it is the edge between the garbage-collected ids and all
   later ones.
@@ -185,7 +185,8 @@ def without_compacted(state: State, message: Any) -> Any:
     decide a NOP in its place. Silence is safe: every majority has a replica with the snapshot, which answers with the
     decision or not at all.
 
-    A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the acknowledgement.
+    A Recover names a range of slots. It keeps those that are not compacted, since their recoveries need the
+    acknowledgement.
     """
     if isinstance(message, Recover):
         first = max(message.first, state.compacted[message.lane] + 1)

@@ -41,7 +41,8 @@ class Phase(enum.IntEnum):
 
 
 class Own(enum.Enum):
-    """The acknowledgements that this replica gives to itself. Each counts like that message of a peer, once it is durable.
+    """The acknowledgements that this replica gives to itself. Each counts like that message of a peer, once it is
+    durable.
 
     Say that A counted its own vote at once, decided x with B's, replied to its client and lost power. A recovery by A
     and C would find no vote, and could drop the write.
@@ -78,9 +79,9 @@ class Leading:
     has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
-    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late acknowledgements must not make it
-    decide the batch (I11). After a restart it no longer knows what it has proposed at ballot 0, and could propose a
-    second value there (I6).
+    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late acknowledgements must not
+    make it decide the batch (I11). After a restart it no longer knows what it has proposed at ballot 0, and could
+    propose a second value there (I6).
     """
     timed: bool = False
     """True while T_fast runs, which starts when a slow quorum has answered."""

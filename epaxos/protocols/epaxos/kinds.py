@@ -16,7 +16,8 @@ from epaxos.ids import ReplicaId
 IMMEDIATE: Final = 0
 """Classic EPaxos: each replica registers the batch when it arrives, and answers the coordinator."""
 VOTED: Final = 1
-"""Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's acknowledgements."""
+"""Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's
+acknowledgements."""
 UNANIMOUS: Final = 2
 """As VOTED, with the fixed quorum as order quorum. Equal acknowledgements decide without votes.
 

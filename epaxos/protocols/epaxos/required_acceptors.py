@@ -1,8 +1,8 @@
 """The required acceptors of an instance: the replicas whose agreement preserves a fast decision without its record.
 
-A *fast decision* is made by acknowledgements that equal `initDep`, the dependencies that the coordinator proposed. To *reveal*
-it is to execute or announce it. A coordinator reveals it once its own record of the decision is durable, or at once if
-all required acceptors have agreed (F2). That saves a write one sync.
+A *fast decision* is made by acknowledgements that equal `initDep`, the dependencies that the coordinator proposed. To
+*reveal* it is to execute or announce it. A coordinator reveals it once its own record of the decision is durable, or at
+once if all required acceptors have agreed (F2). That saves a write one sync.
 
 Among A, B and C, those of A's command x are A and B. Say that B agrees, A replies to its client, and loses the record
 of the decision in a power cut. A recovery now hears from A that it knows no decision, and that proves nothing. It may
@@ -60,9 +60,9 @@ def is_never_fast(state: State, id_: InstanceId, replies: Mapping[ReplicaId, Rec
     The coordinator is a required acceptor itself. If it has lost its record, or has scheduled the instance, it has not
     agreed.
 
-    Only the coordinator decides fast, and it does not after it has promised a ballot. But its acknowledgement alone proves
-    nothing: it may have answered a client, and then lost the record of the decision in a power cut. A NOP would erase
-    that write. In that case every required acceptor holds exactly `initDep`, so one that does not is the proof.
+    Only the coordinator decides fast, and it does not after it has promised a ballot. But its acknowledgement alone
+    proves nothing: it may have answered a client, and then lost the record of the decision in a power cut. A NOP would
+    erase that write. In that case every required acceptor holds exactly `initDep`, so one that does not is the proof.
     """
     own = replies.get(id_.lane)
     if own is None:

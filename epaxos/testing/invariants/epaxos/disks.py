@@ -16,8 +16,9 @@ from epaxos.testing.invariants.epaxos.stored import has_batch, stored
 
 
 class VotesOnDisks(OnDisks):
-    """A decision needs the votes of a slow quorum, equal answers of the whole fixed quorum (K1), or a fast quorum with f
-    members of the fixed quorum (K5) and either the commit record of the coordinator or the answers of all required acceptors (F2)."""
+    """A decision needs the votes of a slow quorum, equal answers of the whole fixed quorum (K1), or a fast quorum with
+    f members of the fixed quorum (K5) and either the commit record of the coordinator or the answers of all required
+    acceptors (F2)."""
 
     def lacks(self, disks: Sequence[LogView], id_: InstanceId, payload: Payload, order: Order) -> str | None:
         sizes = quorums(len(disks))

@@ -59,7 +59,8 @@ def leased_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
 def draw_table(rng: Random, swarm: Swarm, names: tuple[str, ...]) -> LeaseTable:
     """Return a table for the keys of `Commands`, among voters with these names.
 
-    Most tables have nested prefixes with different holders, since a write must wait for the leaseholders of all of them.
+    Most tables have nested prefixes with different holders, since a write must wait for the leaseholders of all of
+    them.
     """
 
     def some() -> tuple[str, ...]:
