@@ -13,6 +13,7 @@ from epaxos.packing import pack_commands
 from epaxos.shell.coalescer import Coalescer
 from epaxos.testing.byhand import Waiter, set_
 from tests.conftest import MakeConfig
+from tests.support.gateway import ask, open_sites, words
 
 pytestmark = pytest.mark.trio
 
@@ -49,3 +50,20 @@ async def test_a_failure_of_a_part_of_a_coalesced_submission_reaches_only_its_cl
         for number, waiter in enumerate(waiters):
             expected = ([], [type(error)]) if first <= number < end else ([b"%d" % number], [])
             assert (waiter.replies, list(map(type, waiter.errors))) == expected, (first, end, number)
+
+
+async def test_a_local_read_does_not_wait_for_a_paced_batch(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+    async with open_sites(make_config(3)) as sites:
+        replica, reader = sites.cluster.replicas["CA"], sites.call("CA")
+        await replica.local_reads("eu:")
+        await trio.sleep(3)
+        await ask(reader, "get eu:k")
+        await trio.sleep(0.5)
+        pace = replica.dispatcher.driver.engine.admission.pace
+        for key in "ab":
+            await sites.call("CA").send_all(words(f"set {key} 1"))
+            await wait_all_tasks_blocked()
+            pace.interval_us, pace.next_us = 1_000_000, replica.dispatcher.now_us() + 1_000_000
+        assert replica.status()["pending"] == 1
+        asked_s = trio.current_time()
+        assert (await ask(reader, "get eu:k"), trio.current_time()) == (b"$-1\r\n", asked_s)
