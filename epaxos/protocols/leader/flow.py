@@ -1,8 +1,9 @@
 """Flow control for one follower: a window in bytes that follows the delay of its acknowledgements.
 
-Each `leadership.Progress` has one. A fixed window is too small for a long link or too large for a slow one, where it
-delays heartbeats and overflows the link's queue. This one doubles in each round trip while entries are acknowledged
-promptly, and halves while they queue.
+Each `leadership.Progress` has one. Say that 8 MB may always be in flight. On a link of 10 Mbit/s they queue for six
+seconds, the heartbeats behind them too, and the follower begins an election. With 100 KB instead, a link of 100 ms
+carries only 1 MB a second. So this window doubles in each round trip while entries are acknowledged promptly, and
+halves while they queue.
 """
 
 from __future__ import annotations
