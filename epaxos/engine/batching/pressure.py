@@ -3,7 +3,8 @@
 Every replica stores the commands of all, so all of them may fill up together. The last free space is a reserve for
 records that cannot be refused: reads, which some protocols log, and the commands of other replicas.
 
-Memory has no such reserve, since a replica cannot skip a decided command. So while any linked replica is at its memory
+Memory has no such reserve, since a replica cannot skip a decided command. Say that C is at its memory limit, and A went
+on accepting writes. C would have to apply them, and the system would kill it. So while any linked replica is at its
 limit, all refuse the commands that may need more. Reads, deletes and the entries of sessions go on.
 
 The shell measures both, and passes `FreeSpace` and `MemoryFull` as inputs. `Intake` applies the refusals.

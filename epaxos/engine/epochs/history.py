@@ -1,6 +1,8 @@
 """The epochs of which this replica has records, and where the batches of each executed SCC are stored.
 
-A voter's batches are in the records of its protocol. Pulled ones are in records of the engine.
+An *epoch* is a period with one protocol and one set of voters, and a *Stop* is the command that ends it. An *SCC* is a
+group of commands that execute together. A voter's batches are in the records of its protocol. Those that a replica has
+*pulled*, that is, copied from a peer's log, are in records of the engine.
 
 `Reconfiguration` moves the `EpochLog` from epoch to epoch, and the other parts read the present epoch from it. SCCs are
 numbered through all epochs, so the number of an SCC identifies its epoch. An epoch's records stay until compaction has
@@ -56,7 +58,11 @@ class Epoch(NamedTuple):
     after: int = 0
     """The number of the last SCC before the epoch."""
     retired_after: int | None = None
-    """The last SCC that a voter's protocol decided, if the voter pulled the rest."""
+    """The last SCC that a voter's protocol decided, if the voter pulled the rest.
+
+    Say that C was down while A and B ended the epoch. They no longer run its protocol, so C pulls the rest of the epoch
+    from them, and votes in it no more.
+    """
 
     @property
     def number(self) -> int:

@@ -1,5 +1,7 @@
 """Executed SCCs as values: the form in which the log passes to a replica that did not decide it.
 
+An *SCC* is a group of commands that execute together, and a *Stop* is the command that ends an epoch.
+
 `learner/serve.py` encodes segments, `learner/pull.py` decodes them, and `learner/staging.py` stores them. A segment has
 whole SCCs of one epoch. The bytes come from a peer, so malformed ones raise ProtocolError.
 """
@@ -23,7 +25,11 @@ from epaxos.protocols.interface import Order
 
 
 class Base(NamedTuple):
-    """The data that a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on."""
+    """The data that a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on.
+
+    Say that the learner D becomes a voter, and is then the only replica from which C can fetch a snapshot. Without
+    `memory`, C's votes would omit the conflicts with all that the snapshot replaces.
+    """
 
     low_watermark: Order
     """The low watermark of the checkpoint."""
