@@ -29,11 +29,14 @@ class Redis:
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream, self._reader = stream, hiredis.Reader(encoding="utf-8", notEnoughData=...)
 
+    async def send(self, text: str) -> None:
+        await self._stream.send_all(words(text))
+
     async def __call__(self, text: str = "") -> Any:
         """Send commands, if any, and return the next reply."""
         try:
             if text:
-                await self._stream.send_all(words(text))
+                await self.send(text)
             while (reply := self._reader.gets()) is ...:
                 if not (data := await self._stream.receive_some()):
                     return CLOSED
@@ -173,6 +176,42 @@ async def test_clients_return_to_a_site_only_when_it_is_steady_and_between_comma
         assert [await busy("exec"), await busy()] == [[1], CLOSED]
         assert await resident("publish news hello") == 1
         assert await listener() == ["message", "news", "hello"]
+
+
+@pytest.mark.trio
+async def test_a_stand_in_does_not_cut_a_pipeline_that_comes_in_pieces(autojump_clock: MockClock, world: Any) -> None:
+    """After half of the replies, redis-py would send all commands again, and count twice."""
+    async with world() as w:
+        w.cut_off("CA")
+        await trio.sleep(3)
+        guest, idle = await w.connect("VA"), await w.connect("VA")
+        await guest.send("brpop jobs 0")
+        w.cluster.network.heal()
+        assert await idle() == CLOSED
+        await w.connect("CA", "lpush jobs one")
+        assert await guest() == ["jobs", "one"]
+        await guest.send("incr n")
+        await trio.sleep(0.001)
+        await guest.send("set k " + "x" * 10_000)
+        assert [await guest(), await guest()] == [1, "OK"]
+        assert [await guest("incr n"), await guest()] == [2, CLOSED]
+
+
+@pytest.mark.trio
+async def test_clients_leave_a_full_disk_while_another_has_room(autojump_clock: MockClock, world: Any) -> None:
+    async with world() as w:
+        redis = await w.connect("CA")
+        w.cluster.disks["CA"].free_bytes = 1_000_000
+        with trio.fail_after(8):
+            assert await redis() == CLOSED
+        assert [await w.master("CA", at=name) for name in ("CA", "VA", "IR")] == ["VA"] * 3
+        assert (await (await w.connect("CA"))("incr n")).startswith("MISCONF")
+
+        await w.cluster.stop("IR")
+        w.cluster.disks["VA"].free_bytes = 1_000_000
+        await trio.sleep(BACK_AFTER_S + 3)
+        assert [await w.master(site, at="VA") for site in ("CA", "VA")] == ["CA", "VA"]
+        assert await w.master("IR", at="VA") in ("CA", "VA"), "its clients can still read"
 
 
 @pytest.mark.parametrize("command", ["incr n", "brpop jobs 1", "subscribe news"])

@@ -60,6 +60,8 @@ class Sites:
         """Each site -> its replica, or None while this one cannot know. A site stays when its replica is removed."""
         self.sentinels: dict[Voter, bool] = {}
         """Each other voter that answers as a Sentinel -> True if there is a link to it."""
+        self._is_ready = False
+        """True if this is a voter that is ready, or was so a moment ago."""
         self._is_healthy = False
         self._peers: dict[str, Peer] = {}
         """The voters by name."""
@@ -125,9 +127,13 @@ class Sites:
                 yield from (each.partition("=")[::2] for each in peer.report.stand_ins)
 
     def _judge_self(self) -> None:
+        """A replica with a full disk is ready, but refuses writes. Its clients leave if another one would take them."""
         membership, readiness, me = self._membership, self._readiness, self._roster.me
-        was_just_healthy = self._is_healthy and readiness.not_ready_s < UNHEALTHY_AFTER_S and membership.takes_clients
-        self._is_healthy = membership.is_voter and (was_just_healthy or not readiness.why_not())
+        was_just_ready = self._is_ready and readiness.not_ready_s < UNHEALTHY_AFTER_S and membership.takes_clients
+        self._is_ready = membership.is_voter and (was_just_ready or not readiness.why_not())
+        reports = (peer.report for peer in self._peers.values() if peer is not me and peer.is_linked)
+        is_room_elsewhere = any(each.is_healthy and not each.is_disk_full for each in reports)
+        self._is_healthy = self._is_ready and not (is_room_elsewhere and membership.report().is_disk_full)
         me.report = me.report._replace(is_sentinel=True, is_healthy=self._is_healthy)
 
     def _learn_distances(self) -> None:
