@@ -67,6 +67,8 @@ cdef enum:
     STRLEN = 0x08
     MGET = 0x09
     MSET = 0x0A
+    MSETNX = 0x0B
+    PEXPIRETIME = 0x68
     SETEX = 0x6A
     SWEEP = 0x6B
 
@@ -427,6 +429,10 @@ cdef class Kv:
             return self.mget(walk, first, end, out)
         if op == MSET:
             return self.mset(walk, first, end, out)
+        if op == MSETNX:
+            return self.msetnx(walk, first, end, out)
+        if op == PEXPIRETIME and self.is_bare(walk, first, end) and end == first + 1:
+            return self.pexpiretime(at, out)
         if op == SETEX and end == first + 1 and self.set_until(at, out):
             return 0
         if op == EXEC and self.transact(walk, first, end, out):
@@ -627,3 +633,17 @@ cdef class Kv:
             at = part(walk, i)
             self.put_payload(at)
         return say(out, b"+OK\r\n", 5)
+
+    cdef int msetnx(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:
+        for i in range(first, end):
+            if self.look(part(walk, i)) != NULL:
+                return say_number(out, c":", 0)
+        self.mset(walk, first, end, NULL)
+        return say_number(out, c":", 1)
+
+    cdef int pexpiretime(self, Part at, Buffer *out) except -1:
+        cdef uint64_t found = self.values.place(at.key, at.key_bytes, at.hash)[0], expires_at_ms
+        if not found:
+            return say_number(out, c":", -2)
+        expires_at_ms = self.values.expiry_of(<uint32_t>found - 1)
+        return say_number(out, c":", -1 if expires_at_ms == NO_EXPIRY else <int64_t>expires_at_ms)

@@ -365,7 +365,7 @@ class KeyImport(KeyWriter):
     async def _find_others(self, cluster: Connection, names: list[bytes]) -> None:
         """Report keys that only the cluster has. The source may have deleted them since they were copied."""
         keys = [name.removeprefix(self._choices.prefix) for name in names]
-        if not keys or await self._source.ask("EXISTS", *keys) == len(keys):
+        if not keys or await self._source.pipeline([_pack((b"EXISTS", *keys))]) == [len(keys)]:
             return
         exist = await self._source.pipeline([encode(("EXISTS", key)) for key in keys])
         lacking = [key for key, exists in zip(keys, exist, strict=True) if not exists and not TEMPORARY.search(key)]

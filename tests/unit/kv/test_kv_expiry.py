@@ -37,6 +37,7 @@ CONVERSATION: list[tuple[str | Command, bytes]] = [
     ("set k v", b"+OK\r\n"),
     ("ttl k", integer(-1)),
     ("expiretime k", integer(-1)),
+    ("pexpiretime k", integer(-1)),
     ("persist k", integer(0)),
     ("expire k 10 foo", b"-ERR Unsupported option foo\r\n"),
     ("expire k 10 nx foo gt", b"-ERR Unsupported option foo\r\n"),
