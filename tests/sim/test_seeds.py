@@ -104,6 +104,11 @@ def test_everything_is_read_when_everybody_is_back(seed: int) -> None:
     assert run_seed(seed, protocol=setting(seed).protocol, n=setting(seed).n).violations == ()
 
 
+def test_a_start_reads_no_damaged_result_of_the_compacted_log() -> None:
+    result = run_seed(862, protocol="raft", n=3)
+    assert result.violations == () and {faults.DAMAGE, faults.DATABASE} <= {*result.faults}
+
+
 def test_swarms_differ_and_reach_every_kind() -> None:
     swarms = [draw(Forks(seed), 5) for seed in range(300)]
     assert {kind for swarm in swarms for kind in swarm.kinds} == set(KINDS)

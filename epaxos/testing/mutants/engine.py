@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
-from epaxos.testing.sim.faults import FULL_DISK, MEMBERS, SMALL_LIMITS
+from epaxos.testing.sim.faults import DAMAGE, FULL_DISK, MEMBERS, SMALL_LIMITS
 
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
@@ -235,5 +235,13 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         ),
         n=3,
         changes=True,
+    ),
+    Mutant(
+        name="no-checkpoint-for-a-repair",
+        story="a repair waits for the next routine checkpoint, which an idle cluster never takes",
+        edits=(("epaxos.engine.snapshot.repair", "        if self.pending[key] != NEVER:\n", "        if True:\n"),),
+        invariant="repairs",
+        n=3,
+        needs=(DAMAGE,),
     ),
 )

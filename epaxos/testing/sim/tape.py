@@ -52,7 +52,7 @@ class Tape:
     """Submission -> its commands, as far as they are calls of the history. A call of a session has several
     submissions."""
     first_epoch: int | None = None
-    """The number of events in epoch 0, if it has ended. Only those can be replayed."""
+    """The number of events before the end of epoch 0 or a refused start, if any. Only those can be replayed."""
     _waiting: dict[ReplicaId, deque[Input]] = field(default_factory=lambda: defaultdict(deque))
     """Inputs that have arrived and are not taken yet. They are recorded when they are taken, syncs included."""
     _clocks: dict[ReplicaId, int] = field(default_factory=dict)
@@ -95,8 +95,12 @@ class Tape:
         self._shifts_us[me, mono_us] = self._by_hand_us[me] - mono_us
         self._clocks[me] = mono_us
 
-    def entered(self) -> None:
-        """Record that the last turn began an epoch, such as one with a core."""
+    def spoiled(self, me: ReplicaId, key: bytes, *, is_undone: bool = False) -> None:
+        """Record that a stored record is damaged, or sound again."""
+        self.events.append(events.Spoil(me, key, is_undone))
+
+    def cut(self) -> None:
+        """Record that the last turn began an epoch, such as one with a core, or that a start was refused."""
         if self.first_epoch is None:
             self.first_epoch = len(self.events) - 1
 
@@ -138,6 +142,10 @@ class Tape:
                 yield events.Measure(me, peer, rtt_us)
             case Heard(peer=peer, is_sending=is_sending):
                 yield events.Hear(me, peer, is_sending)
+            case Damaged(key):
+                yield events.Find(me, key)
+            case Scrubbed():
+                yield events.EndScrub(me)
             case Version() | Change() | PeerEpoch() | PeerHealth() | PullFrom() | GiveUpLeases():
                 pass  # a run on tape has one release and one epoch
             case Clock():
@@ -146,8 +154,6 @@ class Tape:
                 MemoryFull() | UnthrottleSnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord()
             ):
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
-            case Damaged() | Scrubbed():
-                raise NotImplementedError(f"seeds now damage records: give {item} an event in testing/events.py")
             case _:
                 assert_never(item)
 

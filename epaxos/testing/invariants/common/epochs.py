@@ -123,6 +123,8 @@ class UnderTheLowWatermark(Invariant):
 class ConfirmedOffers(Invariant):
     """A snapshot is offered only after a majority of its own epoch's voters has held it, or a later one.
 
+    A replica with damage may count the copy of the voter that asks.
+
     An offer that comes too early is rare. So a check that would allow one is judged too, as soon as a disk has it.
     """
 
@@ -136,6 +138,10 @@ class ConfirmedOffers(Invariant):
         """The letter of a replica -> its newest snapshot."""
         self._sizes: set[int] = set()
         """The numbers of voters of the later epochs."""
+        self._damaged: set[ReplicaId] = set()
+
+    def spoiled(self, replica: ReplicaId, key: bytes) -> None:
+        self._damaged.add(replica)
 
     def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
         self._sizes.add(configuration.n)
@@ -145,7 +151,7 @@ class ConfirmedOffers(Invariant):
         self._held[name] = max(self._held[name], message.number)
         if isinstance(message, Part) and not message.part and (found := read_manifests(message.data)[0].configuration):
             holders = [each for each in found.names if self._held[each] >= message.number]
-            if len(holders) < quorums(found.n).majority:
+            if len(holders) + (incarnation.replica in self._damaged) < quorums(found.n).majority:
                 raise self.no(
                     f"{incarnation} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}"
                 )

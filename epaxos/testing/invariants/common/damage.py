@@ -1,0 +1,36 @@
+"""Damage is repaired or reported within a bound, and a repair lasts.
+
+The other invariants judge a run with damage as any other. So they hold that no acknowledged write is lost, that no vote
+is guessed, and that a majority serves. A replica that stops for a record which only its peers need fails the run too.
+"""
+
+from __future__ import annotations
+
+from epaxos.ids import ReplicaId
+from epaxos.testing.checkers.record import Incarnation, Record
+from epaxos.testing.invariants.base import Final, Invariant
+
+
+class Repairs(Invariant):
+    """At rest, each damaged record of a snapshot or of the log is garbage, and each other one is reported."""
+
+    name = "repairs"
+    reason = "Damage that stays shows at the next start, at all replicas together, when no memory has the state."
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self._repaired: set[tuple[ReplicaId, bytes]] = set()
+
+    def spoiled(self, replica: ReplicaId, key: bytes) -> None:
+        self._repaired.discard((replica, key))
+
+    def repaired(self, incarnation: Incarnation, key: bytes) -> None:
+        self._repaired.add((incarnation.replica, key))
+
+    def refused(self, incarnation: Incarnation, key: bytes) -> None:
+        if (incarnation.replica, key) in self._repaired:
+            raise self.no(f"{incarnation} does not start because of {key!r}, which was reported as repaired")
+
+    def finished(self, final: Final) -> None:
+        for replica, key in final.damaged:
+            raise self.no(f"the damaged record {key!r} of replica {replica} is not repaired in the time there was")
