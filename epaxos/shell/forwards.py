@@ -61,8 +61,8 @@ class Forwards:
         self._deprecated("submit").submit(waiter, stream, run, count, deadline_us)
 
     def pool(self, waiter: Waiter, run: bytes = b"", *, packed: bytes = b"") -> int:
-        """See `Dispatcher.pool`. Release 0.3.0 calls the command `packed`."""
-        return self._deprecated("pool").pool(waiter, run or packed)
+        """See `Dispatcher.coalesce`. Release 0.3.0 calls the command `packed`."""
+        return self._deprecated("pool").coalesce(waiter, run or packed)
 
     def read_here(
         self,

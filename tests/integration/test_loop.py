@@ -282,7 +282,7 @@ async def test_a_connection_that_has_ended_wakes_the_loop_no_more() -> None:
 
 
 async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("epaxos.net.loop.CROWD", 1)
+    monkeypatch.setattr("epaxos.net.loop.BACKLOG_STEP", 1)
     asked: list[str] = []
     turns: list[int] = []
     done = trio.Event()

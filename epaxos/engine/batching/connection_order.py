@@ -128,9 +128,9 @@ def _passes_leased_write(
     Waiting for Ireland too is not enough, since it may hear of the second write first.
 
     An unlogged read shows nothing to other clients. A barrier conflicts with the write anyway, and a revocation must
-    pass it, to end its wait for a dead leaseholder. The commands of a pool belong to different callers.
+    pass it, to end its wait for a dead leaseholder. The commands of a coalesced submission belong to different callers.
     """
-    if kind & (READS | BARRIER) or slice_.is_pool:
+    if kind & (READS | BARRIER) or slice_.is_coalesced:
         return False
     return any(place != kind for place in leased) or any(proposed.kind & LEASED for proposed in earlier)
 

@@ -202,11 +202,13 @@ class LeasedReads:
 def _in_order(slice_: CommandSlice, verdicts: bytearray) -> bytes:
     """Return the verdicts without the local reads that would overtake an earlier command of their slice.
 
-    The commands of a pool belong to different callers, so only those on the same key keep their order.
+    The commands of a coalesced submission belong to different callers, so only those on the same key keep their order.
     """
     passed: set[int] = set()
     for at, keys in enumerate(_keys_by_command(slice_.packed)):
-        if passed and (not slice_.is_pool or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)):
+        if passed and (
+            not slice_.is_coalesced or EVERYTHING in passed or EVERYTHING in keys or not passed.isdisjoint(keys)
+        ):
             verdicts[at] = min(verdicts[at], _HELD)
         if verdicts[at] != _LOCAL:
             passed.update(keys)

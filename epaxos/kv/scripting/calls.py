@@ -53,7 +53,7 @@ _SCAN: Final = int(Op.SCAN)
 """Looking up a member of an enumeration takes longer than all else in its line."""
 
 
-class Strayed(Exception):
+class UndeclaredKey(Exception):
     """The script touches a key that is not in its footprint."""
 
 
@@ -88,7 +88,7 @@ class Host:
             apply(self._store, command)
 
     def perform(self, run: Run, command: Command, spec: Spec) -> Value:
-        """Run a command and return its reply. Raises Strayed if the script must not touch what it does."""
+        """Run a command and return its reply. Raises UndeclaredKey if the script must not touch what it does."""
         if self._store.prefixes and (error := refusal_reason(self._store.prefixes, command)):
             return fault(error)
         is_fast, steps = "fast" in spec.flags, _CALL_STEPS
@@ -101,7 +101,7 @@ class Host:
             if self._keys is None:
                 self._end(key)
             elif key not in self._keys:
-                raise Strayed
+                raise UndeclaredKey
             value = self._store.values.get(key)
             if isinstance(value, bytes):
                 steps += (len(value) + len(payload)) // (BYTES_A_STEP * COPIED_A_STEP)
@@ -139,7 +139,7 @@ class Host:
     def _enter_all(self, run: Run, op: int, flags: int, *, is_fast: bool) -> int:
         """Let a command touch the whole state. Return its steps."""
         if self._keys is not None:
-            raise Strayed
+            raise UndeclaredKey
         looked = 0 if is_fast or op == _SCAN else len(self._store.values)
         return looked // _KEYS_A_STEP + (0 if flags & READ else self._journal.keep_all(run) // COPIED_A_STEP)
 

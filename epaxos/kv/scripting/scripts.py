@@ -27,7 +27,7 @@ from epaxos.kv.lua.script import Script, Scripts
 from epaxos.kv.lua.values import Table, first
 from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting import calls as script_calls, stored, version2
-from epaxos.kv.scripting.calls import Host, Strayed, sha1
+from epaxos.kv.scripting.calls import Host, UndeclaredKey, sha1
 from epaxos.kv.scripting.values import Replier, error_text
 
 MAX_SOURCE_BYTES: Final = 1 << 16
@@ -43,7 +43,7 @@ WITH_SOURCE: Final = OPTION_1
 """The EVALSHA has the source in place of the SHA1, and caches it. It writes the whole state."""
 
 NO_SCRIPT: Final = replies.error(b"NOSCRIPT No matching script. Please use EVAL.")
-_STRAYED: Final = replies.error(b"ERR the script was undone: it touches a key that it does not name")
+_UNDECLARED_KEY: Final = replies.error(b"ERR the script was undone: it touches a key that it does not name")
 
 _BROKEN: Final = replies.error(b"ERR the script was undone: the interpreter has a fault")
 _FAULTS: Final = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
@@ -123,8 +123,8 @@ def _run(call: Call, script: Script, source: bytes, run: Run) -> bytes:
         except LuaError as error:
             reply = _failed(run, error, source)
         call.budget.send(len(reply))
-    except Strayed:
-        reply = _STRAYED
+    except UndeclaredKey:
+        reply = _UNDECLARED_KEY
     except Exhausted as error:
         reply = replies.error(b"ERR the script was undone: %b" % str(error).encode())
     except Refusal as refusal:

@@ -18,7 +18,7 @@ class Outlet(Interface):
     def failed(self, error: Rejected | Unknown, commands: int, *, in_session: bool = False) -> bytes:
         """Take note that this many commands have an error in the place of a result. Return their replies."""
 
-    def strayed(self) -> None:
+    def may_apply_later(self) -> None:
         """Take note that a command may take effect after all replies are sent."""
 
 
@@ -55,7 +55,7 @@ class Pending:
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`."""
         if isinstance(error, Unknown):
-            self._connection.strayed()
+            self._connection.may_apply_later()
         self.settle(first, count, self._connection.failed(error, count))
 
     def settle(self, first: int, count: int, data: bytes) -> None:

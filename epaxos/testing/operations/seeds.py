@@ -200,9 +200,9 @@ async def _take(world: World, result: Result, kind: str) -> None:
         kinds.append(rng.choice([each for each in _BESIDE if each != kind]))
     result.steps.extend(kinds)
     world.tell(f"-- {', and meanwhile '.join(kinds)}")
-    world.is_crowded = len(kinds) > 1
+    world.has_several_kinds = len(kinds) > 1
     async with trio.open_nursery() as nursery:
         for each in kinds:
             nursery.start_soon(STEPS[each][1], world)
-    world.is_crowded = False
+    world.has_several_kinds = False
     await trio.sleep(rng.choice([0, 0.2]))

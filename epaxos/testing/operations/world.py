@@ -94,7 +94,7 @@ class World:
         self.features: list[Feature] = []
         self.users: dict[str, tuple[str, str]] = {}
         """The role and the password of each user in the files."""
-        self.is_crowded = False
+        self.has_several_kinds = False
         """True while two steps run at once. Either may then be refused."""
         self.is_calm = False
         """True at the end: no accident strikes, and the clients rest."""
@@ -115,7 +115,7 @@ class World:
 
     def has_accident(self, share: float) -> bool:
         """Draw whether an accident strikes the next command."""
-        return self.rng.random() < share and not (self.is_crowded or self.is_calm)
+        return self.rng.random() < share and not (self.has_several_kinds or self.is_calm)
 
     def tell(self, text: str) -> None:
         """Add a line to the story."""
@@ -344,7 +344,7 @@ class World:
         """True if nothing is broken or undecided, no other step runs, and all voters run with a state."""
         cluster = self.cluster
         running = [host for host in cluster.voters if host.is_running and host.disk not in cluster.stateless]
-        is_quiet = not (self.troubles or self.is_crowded)
+        is_quiet = not (self.troubles or self.has_several_kinds)
         return is_quiet and len(cluster.shapes) == len(cluster.tables) == 1 and len(running) == len(cluster.names)
 
     async def let_notice(self) -> None:

@@ -14,7 +14,7 @@ from epaxos.command import HEADER, READ, WHOLE, Entry
 from epaxos.engine.batching.admission import ROUND_MAX_US, Admission
 from epaxos.engine.batching.context import Context
 from epaxos.engine.batching.slices import ProposedBatch
-from epaxos.engine.submission import Cancel, Limits, Submit, SubmitPool
+from epaxos.engine.submission import Cancel, Limits, Submit, SubmitCoalesced
 from epaxos.errors import Rejected, Unknown
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.packing import count_commands, pack_barrier, pack_commands, unpack_commands
@@ -581,7 +581,7 @@ def test_no_batch_passes_a_leased_write_of_its_pipeline(event: str) -> None:
 def test_a_hot_key_holds_back_no_other_leased_write_of_a_pool() -> None:
     adm = admission(b"hot")
     change(adm, leaseholders=leased_keys(b"hot", b"cold"))
-    adm.queue.submit(0, SubmitPool(Waiter(), 1, run(write(b"hot"), write(b"cold")), 2, FAR_US))
+    adm.queue.submit(0, SubmitCoalesced(Waiter(), 1, run(write(b"hot"), write(b"cold")), 2, FAR_US))
     submit(adm, write(b"version"))  # one of the callers goes on, under the id of the pool
     first = adm.close(0) + adm.close(1_000)
     assert [keys(each) for each in first] == [[b"cold"], [b"hot"]]
