@@ -25,7 +25,7 @@ from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 from epaxos.testing.spoiling import id_of
 
-PATIENCE_US: Final = 12_000_000
+REPAIR_US: Final = 12_000_000
 """The time after the last fault for which a cluster may wait for a record that no quorum can read."""
 SCRUB_US: Final = 1_000_000
 """The longest time until a scrub finds damage."""
