@@ -20,7 +20,11 @@ from epaxos.quorums import quorums
 NUMBERS_MAX: Final = 8
 """The number of checkpoints whose hashes are remembered, to be compared with those of slower replicas."""
 NO_STATE: Final = MAX_U64
-"""The snapshot version that a replica announces after `epaxos reset-state`. It withdraws all its hashes."""
+"""The snapshot version that a replica announces after `epaxos reset-state`. It withdraws all its hashes.
+
+Say that A's damaged state has disputed B's at checkpoint 7, and the operator resets A. If A's hash still counted, B
+would go on disputing a state that no longer exists.
+"""
 
 
 def version_of(held: Kept) -> int:
@@ -35,11 +39,19 @@ class SnapshotCopies:
         self._me = me
         self._majority = quorums(n).majority
         self.numbers = [0] * n
-        """For each replica, the checkpoint of its newest snapshot."""
+        """For each replica, the checkpoint of its newest snapshot.
+
+        It never falls. If A deletes its snapshot 7 to write 8, it keeps snapshot 6 and the log after it, so it can
+        still compute the state at 7.
+        """
         self.own = 0
         """The checkpoint of this replica's newest snapshot."""
         self.compacted = [0] * n
-        """For each replica, the checkpoint up to which it has compacted the log."""
+        """For each replica, the checkpoint up to which it has compacted the log.
+
+        It may fall: a replica also names a part of its log that is damaged, until that is repaired. A peer that lacks
+        commands before this checkpoint fetches a snapshot.
+        """
         self.versions = [0] * n
         """For each replica, the `SnapshotManifest.version` of its newest snapshot."""
         self._digests: dict[int, dict[ReplicaId | None, tuple[int, int]]] = {}

@@ -6,6 +6,10 @@ consumers of the log may read them (`limits.log_bytes`), and a replica that is a
 
 The log is never compacted beyond the oldest snapshot on this replica's own disk. Say that A and B have snapshot 7, and
 C is still writing it. If C compacted up to 7 and crashed, it would load snapshot 6, and lack the commands after it.
+
+A snapshot is *confirmed* once a majority has it, or a later one. As a rule, peers are offered no other. So the log is
+not compacted without one, and the older snapshot stays until the newer is confirmed. Say that A alone has snapshot 7,
+and deletes 6. C, which was away and needs commands that A has compacted, would get neither those nor a state from A.
 """
 
 from __future__ import annotations
@@ -27,7 +31,11 @@ from epaxos.protocols.interface import Compact, GarbageCollect
 from epaxos.storage.interface import FreeSpace
 
 PINNED_BYTES: Final = 1 << 30
-"""A pin retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more."""
+"""A pin retains at most `limits.away_bytes` plus this much log, or plus twice the snapshot's size if that is more.
+
+The log grows by about the size of the state between two checkpoints. With a state of 10 GB, a fixed bound would end the
+pin of a peer that is not slow at all.
+"""
 POSITIONS_MAX: Final = 10_000
 """The log is retained for at most this many checkpoints, however small it is. Every snapshot lists their positions."""
 COMPACTED_SINCE: Final = 2
@@ -79,6 +87,9 @@ class Retention:
         checkpoint. Say that all dropped it when A alone had the snapshot, and A died. C, which was away, would find
         neither the instance nor a state with it, and an acknowledged write would be lost (D8).
 
+        The protocol hears only of checkpoints of the present epoch (`is_present`), since each epoch numbers its slots
+        anew. If it were given slot 900 of the last epoch, it would drop its own first 900, which no snapshot has.
+
         This also deletes the applied records up to the same point, and the older snapshot once it is not needed.
         """
         manifests, confirmed = self._snapshots.manifests, self._agreement.confirmed()
@@ -111,6 +122,9 @@ class Retention:
 
         A peer that fetches slowly must not fill this disk, and make this replica refuse its clients' writes. It then
         has to start over with a newer snapshot.
+
+        A pin before the point of compaction does not count. If the log up to 7 is gone, snapshot 5 is of no use to the
+        peer.
         """
         pins.expire(now_us)
         if pressure(free_space, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused

@@ -190,7 +190,11 @@ class Chooser:
                 self._conclude()
 
     def _conclude(self) -> None:
-        """End a survey. Ask for a new epoch if surveys have wanted another fixed quorum for long enough."""
+        """End a survey. Ask for a new epoch if surveys have wanted another fixed quorum for long enough.
+
+        A survey that fewer than a majority have answered asks for no change. If A is cut off, all others look dead to
+        it, and its measurements say nothing about the links between them.
+        """
         state, now_us = self.state, self.state.now.mono_us
         rows, self._answers = self._answers, {}
         wanted, wait_us = self._wanted(rows) if len(rows) >= state.quorums.slow else (state.fixed_quorum, 0)
