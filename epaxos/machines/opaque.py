@@ -123,8 +123,8 @@ class OpaqueMachine(BatchMachine):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         queries = read_mask(batch.data, HEADER.size)
         if not spans and self.skips_reads:
-            commands = [command for command, is_query in zip(commands, queries, strict=True) if not is_query]
-            queries = bytes(len(commands))
+            self._apply_writes(commands, queries)
+            return []
         replies = self._apply(commands, queries)
         if spans.count(1) == len(spans) == len(replies):
             return replies
@@ -142,6 +142,16 @@ class OpaqueMachine(BatchMachine):
             raise MachineError(f"{self._name} lacks `save` or `load`, so the log grows without a bound")
         view = self.machine.frozen_view()
         return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
+
+    def _apply_writes(self, commands: Sequence[bytes], queries: bytes) -> None:
+        """Apply all but the queries. A failure has its position in the whole batch, by which an operator skips it."""
+        places = [place for place, is_query in enumerate(queries) if not is_query]
+        try:
+            self._apply([commands[place] for place in places], bytes(len(places)))
+        except MachineError as error:
+            if error.position is not None:
+                error.position = places[error.position]
+            raise
 
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         """Return the reply to each command. `queries` has a byte for each: 1 if it only reads."""

@@ -10,7 +10,7 @@ import pytest
 from epaxos.command import READ, WHOLE, Batch, Entry
 from epaxos.errors import MachineError
 from epaxos.ids import BatchNumber
-from epaxos.machines.interface import StateMachine
+from epaxos.machines.interface import DescribedMachine, StateMachine
 from epaxos.machines.opaque import OPAQUE_OP, OpaqueMachine, opaque_command, opaque_query
 from epaxos.packing import footprint, key_hash, pack_commands
 
@@ -109,6 +109,19 @@ def test_spans_must_add_up() -> None:
 def test_an_exception_of_the_machine_comes_out_as_machine_error() -> None:
     with pytest.raises(MachineError, match=r"Journal\.apply raised ValueError: no such thing"):
         OpaqueMachine(Journal()).apply_batch(batch(b"boom"), [])
+
+
+@pytest.mark.parametrize("spans", [[], [3]])
+def test_a_failure_names_its_own_command_also_behind_a_skipped_read(spans: list[int]) -> None:
+    """The operator is told to skip that position, so a wrong one would cost a sound write."""
+
+    class Described(Journal, DescribedMachine):
+        pass
+
+    run = pack_commands(SECRET, [opaque_query(b"ask"), opaque_command(b"sound"), opaque_command(b"boom")])
+    with pytest.raises(MachineError) as failure:
+        OpaqueMachine(Described()).apply_batch(Batch.of(BatchNumber(0, 1, 1), run), spans)
+    assert failure.value.position == 2
 
 
 def test_a_reply_that_is_not_bytes_is_the_machines_fault() -> None:
