@@ -59,6 +59,12 @@ _ROWS: Final = (
         ("engine.snapshot.send", " or checkpoints.is_stranded", ""),
     ),
     (
+        "epaxos/the-last-write-of-a-lane-is-damaged",
+        "an-offer-reads-what-it-replaces",
+        "the offer of a snapshot reads the last instance of each lane, so a damaged one prevents every offer",
+        ("engine.epochs.history", "if slot > (low if isinstance(low, int) else low[lane]):", "if slot:"),
+    ),
+    (
         "raft/a-damaged-entry",
         "raft-leads-without-the-entry",
         "a leader counts on a follower that waits for an entry which it cannot read",

@@ -191,12 +191,17 @@ class EpochLog:
         return Base.decode(data)
 
     def base(self, position: CheckpointPosition, executed: Frontier) -> Base:
-        """Return the base of a durable checkpoint, whose state has the ids `executed`."""
+        """Return the base of a durable checkpoint, whose state has the ids `executed`.
+
+        It reads no record under the low watermark. The last write of a dead replica stays the last of its lane, so if
+        its record were damaged, no snapshot could ever be offered.
+        """
         found = self.pulled_base(position.sccs)
         if found is not None:
             return found
-        protocol = self.protocol(self.at(position.sccs))
+        protocol, low = self.protocol(self.at(position.sccs)), position.low_watermark
         for lane, slot in enumerate(executed.watermark):
-            if slot:  # an unstarted protocol learns only from this how far its log is decided
+            if slot > (low if isinstance(low, int) else low[lane]):
+                # An unstarted protocol learns only from this how far its log is decided.
                 protocol.recall(InstanceId(EPOCH, slot, lane))
-        return Base(position.low_watermark, executed, protocol.memory(position.low_watermark, executed))
+        return Base(low, executed, protocol.memory(low, executed))
