@@ -16,7 +16,11 @@ from epaxos.engine.snapshot.store import part_key, snapshot_of
 from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
+from epaxos.messages import Part
+from epaxos.protocols.leader.entries import entry_key
+from epaxos.protocols.paxos.messages import Prepare
 from epaxos.storage.damage import is_spoiled, scan_garbage
+from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
@@ -143,6 +147,82 @@ def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
     cluster.restart(2)
     run(cluster, 3)
     assert balance(cluster, 2) == SOUND
+
+
+def stranded(protocol, keys=0, version=NEWEST_VERSION):
+    """Return a cluster whose third replica is down, and lacks a write whose record is damaged at the first."""
+    cluster = ByHand(3, protocol=protocol, **RETAINING)
+    cluster.versions = [version] * 3
+    for i in range(3):
+        cluster.crash(i)
+        cluster.restart(i)
+    if protocol != "epaxos":
+        cluster.wake(0, "election")
+    run(cluster, 3)
+    cluster.crash(2)
+    before = replaceable(cluster, 0)
+    cluster.submit(1, set_("balance", "sound"), *(set_(f"k{key}", "v" * 60_000) for key in range(keys)))
+    run(cluster, 1)
+    key = next(key for key in replaceable(cluster, 0) if key not in before and key[:1] in b"cl")
+    cluster.sites[0].disk.damage(key)
+    return cluster, key
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
+    cluster, key = stranded(protocol)
+    checkpoint(cluster)
+    cluster.crash(1)
+    cluster.turn(0, Damaged(key))
+    cluster.restart(2)
+    run(cluster, 10)
+    assert balance(cluster, 2) == SOUND and not pending(cluster, 0)
+
+
+def test_no_peer_is_sent_to_a_snapshot_while_the_first_release_may_return():
+    cluster, key = stranded("epaxos", version=FIRST_VERSION)
+    cluster.turn(0, Damaged(key))
+    run(cluster, 5)
+    assert status(cluster, 0)["kept"] and not cluster.sites[0].engine.checkpoints.own.deleted
+
+
+def test_a_dispute_ends_the_transfer_of_an_unconfirmed_snapshot():
+    """The memory of A is damaged too. With C's copy its state would have a majority, and the healthy B would stop."""
+    cluster, key = stranded("epaxos", keys=10)
+    cluster.damage(0, set_("balance", "wrong"))
+    cluster.crash(1)
+    cluster.turn(0, Damaged(key))
+    cluster.restart(2)
+
+    def first_parts(flight):
+        return not (isinstance(flight.message, Part) and flight.message.part > 3)
+
+    run(cluster, 4, first_parts)
+    assert status(cluster, 2)["fetched_bytes"]
+    cluster.restart(1)
+    run(cluster, 2, lambda flight: first_parts(flight) and flight.target != 2)
+    assert status(cluster, 0)["differs_from"]
+    run(cluster, 15, lambda flight: (flight.source, flight.target) != (1, 2))
+    run(cluster, 10)
+    assert cluster.sites[1].up and balance(cluster, 2) == SOUND
+
+
+def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():
+    """It needs that vote itself. If it went on, it would have entered the ballot by halves."""
+    cluster = ByHand(3, protocol="paxos", batch_age_us=0)
+    cluster.wake(0, "election")
+    cluster.settle()
+    cluster.submit(0, set_("balance", "sound"))
+    run(cluster, 1, lambda flight: flight.target == 1)
+    for i in (0, 1, 2):
+        cluster.crash(i)
+    for i in (1, 2):
+        cluster.restart(i)
+    cluster.sites[1].disk.damage(entry_key(1))
+    cluster.wake(2, "election")
+    (prepare,) = (flight for flight in cluster.flights if isinstance(flight.message, Prepare) and flight.target == 1)
+    with pytest.raises(StorageError, match="fails its checksum"):
+        cluster.deliver(prepare)
 
 
 def test_without_a_majority_nothing_is_compacted_and_the_damage_stays_reported():

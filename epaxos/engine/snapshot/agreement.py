@@ -99,7 +99,7 @@ class Agreement:
             return manifest.number <= self.copies.common()
         voters = self._peers.voters_of(self._epoch_log.at(manifest.positions[-1].sccs).configuration)
         copies = sum(voter == self._peers.me or self._held.get(voter, 0) >= manifest.number for voter in voters)
-        is_disputed = self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
+        is_disputed = self.is_disputed(manifest)
         return copies >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
     def confirmed_with(self, peer: PeerId) -> SnapshotManifest | None:
@@ -114,8 +114,12 @@ class Agreement:
         if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
             return self.confirmed()
         copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.copies.numbers))
-        is_disputed = self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
+        is_disputed = self.is_disputed(manifest)
         return manifest if copies >= quorums(self._n).majority and not is_disputed else self.confirmed()
+
+    def is_disputed(self, manifest: SnapshotManifest) -> bool:
+        """True if this replica's state has differed from a voter's, and no majority has settled that."""
+        return self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
 
     def agreed(self) -> SnapshotManifest | None:
         """Return the confirmed snapshot if a majority has reported its hash.

@@ -10,7 +10,7 @@ and peers. A record that no checkpoint replaces, such as a term, stays reported 
 
 VA is down, and IR lacks the batch whose record is damaged at CA. IR cannot reach the checkpoint, so CA's new snapshot
 never gets a majority. After `STRANDED_US`, CA announces that part of its log as deleted, and offers IR the snapshot
-which IR's own copy confirms (`Agreement.confirmed_with`).
+which IR's own copy confirms (`Agreement.confirmed_with`, DR5).
 
 The shell passes in `Damaged` for whatever a scrub or any other read has met, and `Scrubbed` after each scrub.
 """
@@ -28,6 +28,7 @@ from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.epochs.record_keys import pulled_scc, split_key
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
+from epaxos.engine.snapshot.retention import COMPACTED_SINCE
 from epaxos.engine.snapshot.store import snapshot_of
 from epaxos.engine.snapshot.transfer import SnapshotTransfer
 from epaxos.engine.submission import NO_CLIENT, Damaged, Scrubbed, Submit
@@ -132,6 +133,8 @@ class Repair(Sleeper):
     def _offer_snapshot(self, now_us: int, covering: dict[bytes, int | None]) -> None:
         """Send peers to the snapshot that replaces the damaged records, if it has waited long for other copies."""
         checkpoints, before = self._checkpoints, self._checkpoints.unserved
+        if checkpoints.version < COMPACTED_SINCE:  # a peer that fetched a snapshot could not go back to 0.1.0
+            return
         waiting = [key for key, scc in self.pending.items() if scc == NEVER and now_us >= self._stranded_us]
         newest = 0 if checkpoints.snapshots.manifest is None else checkpoints.snapshots.manifest.number
         checkpoints.unreadable = max((each for key in waiting if 0 < (each := covering[key] or 0) <= newest), default=0)

@@ -188,10 +188,7 @@ class Elect(BallotElection):
         elif self._leader_is_alive() and not (ballot > state.term and (message.transfer or peer == state.leader)):
             return
         elif not self._lags(message):
-            try:
-                self._promise(peer, message)
-            except SpoiledRecord:  # the report stays incomplete, and this replica needs no vote that it has executed
-                self.campaign(is_invited=False)
+            self._promise(peer, message)
         elif ballot > state.term:
             self.campaign(is_invited=False)
 
@@ -211,14 +208,19 @@ class Elect(BallotElection):
         The report waits for the promise to be durable. Say that B reports to C that slot 9 is empty, and forgets its
         promise in a power cut. B could then help the old leader A to choose x there, while C chooses y.
         """
-        state, ballot, first = self.state, message.ballot, message.first
+        ballot, first = message.ballot, message.first
         self.follow(ballot)
         if (ballot, message.heard) > self._progress:  # a proposer that hears no answers must not delay others
             self._progress = ballot, message.heard
             self._rest()
-        if not first:
-            return
-        pauses = False
+        try:
+            if first:
+                self._report(peer, ballot, first)
+        except SpoiledRecord:  # the report stays incomplete, and this replica needs no vote it has executed (DR4)
+            self.campaign(is_invited=False)
+
+    def _report(self, peer: ReplicaId, ballot: int, first: int) -> None:
+        state, pauses = self.state, False
         for slot, (voted, payload), pauses in page(state.log.votes(first), state.limits.page_bytes):
             state.send(
                 (peer,), Promise(ballot=ballot, first=first, slot=slot, voted=voted, payload=payload, pauses=pauses)

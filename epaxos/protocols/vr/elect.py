@@ -173,7 +173,7 @@ class Elect(BallotElection):
             self._winning_seq = state.write_seq
 
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
-        """Send a page of the log. The view of a primary that lacks a compacted or damaged operation times out."""
+        """Send a page of operations. The view of a primary that lacks a compacted or damaged one times out (DR4)."""
         state, log = self.state, self.state.log
         if message.view == state.term and message.op >= log.base:
             entries = ((op, log.entry(op)) for op in range(message.op + 1, log.last + 1))

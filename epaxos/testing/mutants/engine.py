@@ -244,4 +244,12 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         n=3,
         needs=(DAMAGE,),
     ),
+    Mutant(
+        name="repaired-while-needed",
+        story="a repair ends while its record is still needed, so the next start reads the damaged record",
+        edits=(("epaxos.engine.snapshot.repair", "if scc == NEVER and self._is_garbage(key):", "if scc == NEVER:"),),
+        invariant="repairs",
+        n=3,
+        needs=(DAMAGE,),
+    ),
 )
