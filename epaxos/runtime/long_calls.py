@@ -6,6 +6,7 @@ of a regular expression, stops the other threads too, and so is not found.
 
 from __future__ import annotations
 
+import ctypes
 import math
 import sys
 import threading
@@ -13,7 +14,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import dropwhile, islice, takewhile
-from time import monotonic
+from time import monotonic, sleep
 from types import FrameType
 from typing import Final, NamedTuple
 
@@ -32,6 +33,13 @@ RUNAWAY_ADVICE: Final = (
 
 CALLS: Final[dict[int | None, tuple[object, float]]] = {}
 """The method that each thread runs, and the time of `monotonic` at which it began."""
+_deadlines: Final[dict[int, float]] = {}
+"""The time of `monotonic` at which the call of a thread is interrupted. Who removes an entry holds `_interrupting`."""
+_interrupting: Final = threading.RLock()
+
+
+class Interrupted(BaseException):
+    """Raised in a call that has passed its deadline. An `except Exception` of the program does not catch it."""
 
 
 class LongCall(NamedTuple):
@@ -61,13 +69,33 @@ def long_call(thread: int | None, at_least_s: float = SLOW_S) -> LongCall | None
     return LongCall(str(call[0]), seconds, frames) if CALLS.get(thread) is call else None
 
 
+def begin_deadline(seconds: float) -> None:
+    """Have `reporting` raise Interrupted in the present thread, once, unless `end_deadline` comes within this time."""
+    _deadlines[threading.get_ident()] = monotonic() + seconds
+
+
+def end_deadline() -> None:
+    """End the deadline of the present thread. Interrupted may be raised here, but not afterwards."""
+    with _interrupting:
+        is_interrupted = _deadlines.pop(threading.get_ident(), None) is None
+    if is_interrupted:
+        sleep(0)  # the interpreter delivers a pending exception when the thread has its lock again
+
+
+def _interrupt_if_late(thread: int) -> None:
+    with _interrupting:
+        if monotonic() >= _deadlines.get(thread, math.inf):
+            del _deadlines[thread]
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Interrupted))
+
+
 def _is_of_epaxos(place: tuple[FrameType, int]) -> bool:
     return str(place[0].f_globals.get("__name__")).startswith("epaxos.")
 
 
 @contextmanager
 def reporting(report: Callable[[str], object]) -> Iterator[None]:
-    """Report the long calls of the present thread during a block. `report` is called in another thread."""
+    """Report the long calls of the present thread during a block, and interrupt late ones, both in another thread."""
     thread, ended = threading.get_ident(), threading.Event()
 
     def watch() -> None:
@@ -76,6 +104,7 @@ def reporting(report: Callable[[str], object]) -> Iterator[None]:
             if (call := long_call(thread)) and monotonic() >= reported_s.get(call.method, -math.inf) + REPEAT_S:
                 reported_s[call.method] = monotonic()
                 report(f"{call}: the replica answers neither calls nor peers meanwhile")
+            _interrupt_if_late(thread)
 
     (watcher := threading.Thread(target=watch, name="epaxos-long-calls", daemon=True)).start()
     try:

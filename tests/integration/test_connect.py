@@ -2,12 +2,15 @@
 
 import asyncio
 import enum
+import inspect
 import logging
 import os
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import cbor2
@@ -16,9 +19,12 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
+from epaxos.embedding import machine
 from epaxos.embedding.caller import Caller
 from epaxos.embedding.object_port import ObjectPort
 from epaxos.embedding.schema import schema_of
+from epaxos.runtime import long_calls
+from epaxos.testing import fixtures
 
 USERS = {"ops": 'role = "admin"', "web": 'role = "write"', "audit": 'role = "read"'}
 USERS["part"] = 'role = "write"\nprefixes = ["a"]'
@@ -112,6 +118,46 @@ def test_a_call_ends_at_its_timeout_while_the_replica_holds_it(file, monkeypatch
             desk.draw("ann")
         with pytest.raises(epaxos.Rejected, match=r"deadline: no result within 0\.2 s"):
             desk.count()
+
+
+def test_a_read_that_loops_is_interrupted_and_a_write_is_not(tmp_path, monkeypatch, caplog):
+    class Maze(epaxos.Replicated):
+        @epaxos.reads
+        def search(self) -> None:
+            while True:
+                with suppress(Exception):
+                    time.sleep(0.01)
+
+        @epaxos.writes
+        def build(self) -> int:
+            time.sleep(3 * long_calls.LOOK_S)
+            return 1
+
+    monkeypatch.setattr(machine, "READ_MAX_S", 0)
+    monkeypatch.setattr(long_calls, "LOOK_S", 0.05)
+    file, log = write_file(tmp_path), logging.getLogger("desk")
+    running = epaxos.replicate(Maze, file, "CA", data=tmp_path / "CA", log=log, clients=True, timeout_s=0.05)
+    with running, epaxos.connect(Maze, file) as maze:
+        with pytest.raises(TimeoutError, match=r"Maze\.search was interrupted"):
+            maze.search()
+        assert maze.build() == 1
+    assert "read_interrupted" in caplog.text
+
+
+def test_the_fixture_fails_a_test_whose_read_changes_the_state_at_any_depth():
+    class Index(epaxos.Replicated):
+        def __init__(self) -> None:
+            self.sites: dict[str, dict[str, list[str]]] = {"CA": {}}
+
+        @epaxos.reads
+        def find(self, name: str) -> list[str]:
+            return self.sites["CA"].setdefault(name, [])
+
+    fixture = inspect.unwrap(fixtures.serve_object)()
+    with epaxos.connect(Index, next(fixture)(Index)) as index:
+        assert index.find("ann") == []
+    with pytest.raises(pytest.fail.Exception, match=r"Index\.find changed the state"):
+        next(fixture)
 
 
 def test_a_stale_read_does_not_wait_behind_the_write_of_another_thread(file, monkeypatch):
