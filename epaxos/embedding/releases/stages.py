@@ -148,8 +148,12 @@ class Deploy:
         self._switch = b""
         self._has_asked = self._has_drained = False
         self._began_s = self._deadline_s = self._again_s = 0.0
-        self._pressed: tuple[int, int, bool] | None = None
-        """The awaited checkpoint, `Facts.newest` and `Facts.is_writing` at the last step that hurried."""
+        self._pressed: tuple[int, bool] | None = None
+        """`Facts.newest` and `Facts.is_writing` at the last step that hurried.
+
+        A later awaited checkpoint is no progress. Suppose that VA can take no snapshot, and CA stops. CA awaits each
+        new snapshot of its own, so the two would make a checkpoint and a snapshot in every round trip.
+        """
 
     def stop(self, facts: Facts) -> None:
         """Begin to have a majority save all calls so far."""
@@ -192,7 +196,7 @@ class Deploy:
             else math.inf
         )
         if facts.newest < awaited and self._request is None:
-            progress = awaited, facts.newest, facts.is_writing
+            progress = facts.newest, facts.is_writing
             if unthrottles := progress != self._pressed or facts.now_s >= self._again_s:
                 self._pressed, self._again_s = progress, facts.now_s + AGAIN_S
                 request = self._request = None if facts.is_writing else Ask.CHECKPOINT
