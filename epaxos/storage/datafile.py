@@ -128,7 +128,6 @@ class _DataFile:
 
     def _read(self, page: int, size_bytes: int = 0) -> bytes:
         size_bytes = size_bytes or self._page_bytes
-        data = os.pread(self._fd, size_bytes, page * self._page_bytes)
-        if len(data) < size_bytes:
+        if page * self._page_bytes + size_bytes > self.size_bytes:  # a damaged number may fit no system call
             raise EOFError(page)
-        return data
+        return os.pread(self._fd, size_bytes, page * self._page_bytes)

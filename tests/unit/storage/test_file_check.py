@@ -15,8 +15,8 @@ from epaxos.storage.file_check import check_file
 from epaxos.storage.records import commit, frame
 
 PAGE = 4096
-FREE_ROOT_AT, ROOT_AT = 80, 128
-"""The offsets of the two roots in a meta page of LMDB 0.9."""
+FREE_ROOT_AT, ROOT_AT, LAST_PAGE_AT = 80, 128, 136
+"""The offsets of the two roots, and of the number of the last page, in a meta page of LMDB 0.9."""
 
 
 def filled(path: Path) -> bytearray:
@@ -54,6 +54,16 @@ def test_a_zeroed_page_is_refused_but_a_reader_needs_no_free_list(tmp_path: Path
     else:
         with pytest.raises(StorageError, match="the records are damaged"):
             check_file(tmp_path, only_reads=True)
+
+
+@pytest.mark.parametrize("root_at", [FREE_ROOT_AT, ROOT_AT])
+def test_a_root_beyond_any_file_is_refused(tmp_path: Path, root_at: int) -> None:
+    data = filled(tmp_path)
+    data[root_at + 7] ^= 0x10
+    data[LAST_PAGE_AT + 1] ^= 0x10  # the file seems short, so the check of its length walks the trees
+    (tmp_path / DATA_FILE).write_bytes(data)
+    with pytest.raises(StorageError):
+        check_file(tmp_path)
 
 
 def test_a_wrong_key_in_a_branch_page_is_refused(tmp_path: Path) -> None:
