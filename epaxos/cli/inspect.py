@@ -11,16 +11,18 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
+from epaxos.backup.survivors import Survivor
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder, stored_epochs
 from epaxos.engine.epochs.record_keys import split_key
 from epaxos.errors import MachineError, StorageError
-from epaxos.ids import initial_member_id, usual_peer_id
+from epaxos.ids import PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import PROTOCOLS
+from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file
 from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
@@ -32,6 +34,10 @@ from epaxos.terminal.tables import Column, render
 
 DAMAGE_SHOWN: Final = 20
 """The number of damaged records that are named. The others are counted."""
+_STARTS: Final = (
+    "The replica can start all the same, since a start reads no damaged record. Its scrub then repairs those that a "
+    "checkpoint has not made unnecessary already. Check the disk"
+)
 
 
 class _Contents:
@@ -49,17 +55,26 @@ class _Contents:
         self.bytes: Counter[str] = Counter()
         self.last: dict[str, int] = {}
         """The last slot in the current epoch: of each lane, by the name of its replica, or of the one log."""
-        self.damage: list[str] = []
+        self.refusals: list[str] = []
+        """What would refuse a start, each with its remedy."""
+        self.spoiled: list[bytes] = []
+        """The keys of the records that fail their checksums. A repaired one stays until compaction deletes it."""
+
+    @property
+    def damage(self) -> list[str]:
+        """All that was found: first the refusals, then the records that they do not name."""
+        others = (key for key in self.spoiled if not any(repr(key) in each for each in self.refusals))
+        return [*self.refusals, *(f"the record {key!r} fails its checksum" for key in others)]
 
     def check(self, path: Path, identity: Identity, store: StoredRecords) -> None:
         """Note what would refuse a start, whatever the records say."""
         if why := unusable(path):
-            self.damage.append(why)
+            self.refusals.append(why)
         try:
             stored = dict(store.framed(INCARNATIONS, INCARNATIONS + b"\0")).get(INCARNATIONS)
             check_disk_history(path / RECORDS, identity.seen, stored, store.reached)
         except StorageError as error:
-            self.damage.append(str(error))
+            self.refusals.append(str(error))
 
     def read(self, store: StoredRecords) -> None:
         """Read everything through the checksums."""
@@ -67,7 +82,7 @@ class _Contents:
             for key, framed in store.framed(b"", END_OF_KEYS):
                 self._take(key, framed)
         except StorageError as error:  # the file itself is damaged: no more of it can be read
-            self.damage.append(str(error))
+            self.refusals.append(str(error))
 
     def _take(self, key: bytes, framed: bytes) -> None:
         epoch, rest = split_key(key)
@@ -76,8 +91,8 @@ class _Contents:
         self.bytes[kind] += len(key) + len(framed)
         try:
             unframe(key, framed)
-        except StorageError as error:
-            self.damage.append(str(error))
+        except SpoiledRecord:
+            self.spoiled.append(key)
             return
         id_ = self._view.place(rest) if epoch == self.current.epoch else None
         if id_ is not None:
@@ -87,10 +102,13 @@ class _Contents:
     def rehearse(self, identity: Identity, log: LogView) -> None:
         """Read everything as a start does, through the decoders, with a machine that does nothing."""
         limits = LimitsConfig()
+        founding = None if identity.joined else Configuration.founding(identity.protocol, identity.members)
+        own = Survivor(identity.replica, identity.disk, identity.incarnation, founding, log)
         try:
             engine = Engine(
-                me=usual_peer_id(initial_member_id(identity.members.index(identity.replica))),
-                founding=Configuration.founding(identity.protocol, identity.members),
+                me=PeerId(0),
+                peer_of=lambda member: PeerId(0 if own.is_member(member) else 1 + member.id),
+                founding=founding,
                 incarnation=identity.incarnation,
                 build=builder(limits.engine(), limits.retry_us, random.Random()),
                 machine=EmptyMachine(),
@@ -100,7 +118,7 @@ class _Contents:
                 pass
             engine.turn(Now(0, 0), ())
         except (MachineError, StorageError) as error:
-            self.damage.append(str(error))
+            self.refusals.append(str(error))
 
 
 def run(path: Path, *, verify: bool, console: Console) -> int:
@@ -115,10 +133,11 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
             contents = _Contents(identity, store)
             contents.check(path, identity, store)
             contents.read(store)
-            if verify and not contents.damage:
+            if (verify or contents.spoiled) and not contents.refusals:
                 contents.rehearse(identity, store)
         finally:
             store.close()
+    damage = contents.damage
     found = {
         "identity": asdict(identity),
         "cluster_id": identity.home,
@@ -129,16 +148,18 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
         "last": contents.last,
         "used_bytes": store.used_bytes,
         "verified": verify,
-        "damage": contents.damage,
+        "damage": damage,
     }
     console.result(found, "\n".join(_text(identity, contents, store.used_bytes)))
-    for each in contents.damage[:DAMAGE_SHOWN]:
+    for each in damage[:DAMAGE_SHOWN]:
         console.warn(each)
-    if len(contents.damage) > DAMAGE_SHOWN:
-        console.warn(f"and {len(contents.damage) - DAMAGE_SHOWN} more")
-    if verify and not contents.damage:
+    if len(damage) > DAMAGE_SHOWN:
+        console.warn(f"and {len(damage) - DAMAGE_SHOWN} more")
+    if damage and not contents.refusals:
+        console.warn(_STARTS)
+    if verify and not damage:
         console.say("sound: a replica can start on it")
-    return EXIT_FAILED if contents.damage else EXIT_DONE
+    return EXIT_FAILED if damage else EXIT_DONE
 
 
 def _text(identity: Identity, contents: _Contents, used_bytes: int) -> Iterator[str]:

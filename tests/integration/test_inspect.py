@@ -15,6 +15,7 @@ from epaxos import cli
 from epaxos.bench.harness.ports import free_ports
 from epaxos.command import Entry
 from epaxos.config import Config
+from epaxos.engine.snapshot.store import part_key
 from epaxos.kv.machine import Kv
 from epaxos.packing import pack_commands
 from epaxos.storage.records import frame
@@ -114,6 +115,17 @@ def test_a_record_that_fails_its_checksum_is_named_with_what_to_do(written: Path
         assert "move the directory aside" in damage
 
 
+def test_a_damaged_record_that_no_start_reads_does_not_condemn_the_replica(written: Path, capsys: Capture) -> None:
+    key = part_key(1, 0)  # as of a snapshot that a repair has dropped, and whose parts are not deleted yet
+    with lmdb.open(str(written / "records")) as env, env.begin(write=True) as transaction:
+        transaction.put(key, b"1234rotten")
+    assert cli.run(["inspect", str(written)]) == 1
+    said = capsys.readouterr().err
+    assert f"the record {key!r} fails its checksum" in said
+    assert "can start all the same" in said
+    assert "is lost" not in said
+
+
 def test_records_that_no_start_can_read_are_found_when_asked_for(written: Path, capsys: Capture) -> None:
     letter, complaint = {
         "epaxos": (b"c", "its batch is not in the log"),
@@ -125,6 +137,19 @@ def test_records_that_no_start_can_read_are_found_when_asked_for(written: Path, 
     assert code == 1
     [damage] = found["damage"]
     assert complaint in damage
+
+
+def test_the_directory_of_a_read_replica_is_verified(
+    cluster_text: ClusterText, tmp_path: Path, capsys: Capture
+) -> None:
+    config = Config.parse(cluster_text(2, ports=free_ports(4), extra="read_replica = true\n"))
+    with (
+        epaxos.open_replica(config, "CA", History, data=tmp_path / "ca"),
+        epaxos.open_replica(config, "VA", History, data=tmp_path / "va"),
+    ):
+        pass
+    code, found = inspected(capsys, tmp_path / "va", "--verify")
+    assert (code, found["damage"]) == (0, [])
 
 
 def test_a_record_of_a_later_version_is_found_when_asked_for(written: Path, capsys: Capture) -> None:
