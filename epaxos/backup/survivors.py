@@ -16,6 +16,7 @@ from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file
+from epaxos.storage.identity import LOST
 from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.wal_store import StoredRecords
 
@@ -48,7 +49,8 @@ def blaming(name: object) -> Iterator[None]:
     try:
         yield
     except StorageError as error:
-        raise StorageError(f"the directory of {name} cannot be read, so leave it out: {error}") from error
+        why = str(error).replace(LOST, "run `epaxos recover` on the other directories")  # LOST says to name them all
+        raise StorageError(f"the directory of {name} cannot be read, so leave it out: {why}") from error
 
 
 @contextmanager

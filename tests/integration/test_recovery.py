@@ -24,7 +24,7 @@ from epaxos.engine.epochs.lease_table import LEASE_MAX_US, SHUTDOWN, LeasedPrefi
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.leases.revocations import Revocation
 from epaxos.engine.snapshot.checks import CHECKS
-from epaxos.engine.snapshot.store import CONDITION, part_key
+from epaxos.engine.snapshot.store import CONDITION, MANIFESTS, part_key
 from epaxos.engine.submission import Change
 from epaxos.kv.machine import Kv
 from epaxos.messages import Kept
@@ -152,6 +152,15 @@ def test_a_damaged_snapshot_is_passed_over_and_named() -> None:
     stopped(cluster).sites[0].disk.damage(part_key(number, 0))
     report = recovered(cluster, "ABC")
     assert fields(report, "state complete snapshot_of damaged_snapshots") == ["sound", True, "B", ["A"]]
+
+
+def test_a_directory_that_cannot_be_read_is_not_asked_for_again() -> None:
+    cluster = ByHand(3)
+    checkpoint(cluster)
+    stopped(cluster).sites[0].disk.damage(MANIFESTS)
+    with pytest.raises(epaxos.StorageError, match=r"of A cannot be read, so leave it out.*other directories") as raised:
+        recovered(cluster, "ABC")
+    assert "also the damaged ones" not in str(raised.value)
 
 
 def test_one_side_of_a_dispute_is_never_complete() -> None:

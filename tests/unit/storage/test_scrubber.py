@@ -47,6 +47,24 @@ async def test_a_scrub_that_is_overdue_or_fails_is_reported_until_one_succeeds(s
         nursery.cancel_scope.cancel()
 
 
+async def test_a_running_replica_with_a_damaged_page_is_not_told_to_stop_the_others(store, monkeypatch, mock_clock):
+    def step(scrub):
+        scrub.bad_page, scrub.is_done = "page 7 has a wrong header", True
+        return []
+
+    monkeypatch.setattr(Scrub, "step", step)
+    findings = Findings(Mock(), lambda: ((), 0))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Scrubber(store, DAY_S, findings, Mock()).run)
+        while not findings.damage:
+            mock_clock.jump(60)
+            await trio.lowlevel.checkpoint()
+        nursery.cancel_scope.cancel()
+    assert "page 7" in findings.damage
+    assert "Stop no other replica" in findings.damage
+    assert "recover" not in findings.damage
+
+
 async def test_a_replica_without_a_disk_refuses():
     with pytest.raises(Refused, match="no disk"):
         Scrubber(MemoryDisk(), DAY_S, Findings(Mock(), lambda: ((), 0)), Mock()).ask()
