@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import mmap
 import os
 import re
@@ -23,6 +24,10 @@ BUFFER_BYTES_MAX: Final = 1 << 23
 """The allocator's mmap threshold. A larger block goes back to the system as soon as it is freed."""
 SPARE_BYTES: Final = 1 << 25
 """The free memory that a replica may keep for its buffers."""
+SPARE_SHARE: Final = 1 / 16
+"""In a small process, `Malloc.trim` tolerates only this share of the resident memory."""
+COLLECTED_BLOCKS_MAX: Final = 1_000_000
+"""`Pools.release` leaves a process with more objects alone, since a collection would stop it for too long."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
@@ -106,6 +111,8 @@ class Malloc:
             self._libc.mallinfo2.restype = _MallocInfo
         self._least_free_bytes = 0
         """The lowest amount of free memory in the allocator since the last trim."""
+        self._least_resident_bytes = 0
+        """The lowest resident size since then."""
         self._untouched_bytes: int | None = None
         """The memory that was mapped and not resident before the first trim."""
 
@@ -120,20 +127,33 @@ class Malloc:
             self._libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
 
     def trim(self) -> None:
-        """Return free pages to the system if free memory has grown by more than `SPARE_BYTES` since the last trim."""
-        free_bytes = self.info().fordblks
+        """Return free pages to the system if free or resident memory has grown much since the last trim.
+
+        Returned pages still count as free. If a burst uses and frees them between two calls, only the resident size
+        shows it.
+        """
+        free_bytes, resident_bytes = self.info().fordblks, _resident_bytes()
         self._least_free_bytes = min(self._least_free_bytes, free_bytes)
-        if free_bytes > self._least_free_bytes + SPARE_BYTES:
+        self._least_resident_bytes = min(self._least_resident_bytes, resident_bytes)
+        grown_bytes = max(free_bytes - self._least_free_bytes, resident_bytes - self._least_resident_bytes)
+        if min(grown_bytes, free_bytes) > min(SPARE_BYTES, SPARE_SHARE * resident_bytes):
             if self._untouched_bytes is None:
                 self._untouched_bytes = _absent_bytes()
             self._libc.malloc_trim(0)
-            self._least_free_bytes = free_bytes
+            self._least_free_bytes, self._least_resident_bytes = free_bytes, _resident_bytes()
 
     def returned_bytes(self) -> int:
         """Estimate the bytes that `trim` has returned. They still count as mapped, and as free in `info`."""
         if self._untouched_bytes is None:
             return 0
         return max(0, min(_absent_bytes() - self._untouched_bytes, int(self.info().fordblks)))
+
+
+def _resident_bytes() -> int:
+    try:
+        return sizes().resident_bytes
+    except OSError:
+        return SPARE_BYTES
 
 
 def _absent_bytes() -> int:
@@ -145,6 +165,26 @@ def _absent_bytes() -> int:
 
 
 MALLOC: Final = Malloc()
+
+
+class Pools:
+    """Python's allocator of small objects. It returns an arena of 1 MiB only when the last object in it is gone.
+
+    The interpreter keeps some thousand dead tuples, lists and dictionaries for reuse. After a burst these lie in all
+    arenas, and only a full collection frees them.
+    """
+
+    def __init__(self) -> None:
+        self._most_blocks = 0
+        """The highest number of objects since the last collection."""
+
+    def release(self) -> None:
+        """Collect if a third of the objects have gone, so the collection costs about as much as their removal did."""
+        blocks = sys.getallocatedblocks()
+        self._most_blocks = max(self._most_blocks, blocks)
+        if blocks < min(COLLECTED_BLOCKS_MAX, self._most_blocks * 2 // 3):
+            gc.collect()
+            self._most_blocks = blocks
 
 
 class FreedMemory:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol as Interface
 
 from epaxos.kv import replies
+from epaxos.kv.keyspace import sparse
 from epaxos.kv.keyspace.glob import matcher
 
 CHANNEL: Final = b"\0channel:"
@@ -85,8 +86,8 @@ class Channels:
         listeners = self._listeners.get(key, {})
         listeners.pop(listener, None)
         if not listeners:
-            self._listeners.pop(key, None)
-            self.followed.pop(key, None)
+            sparse.remove(self._listeners, key)
+            sparse.remove(self.followed, key)
 
     def listen_to_pattern(self, pattern: bytes, listener: Listener) -> None:
         """Let `listener` hear what is published on every channel whose name matches `pattern`."""
@@ -102,8 +103,8 @@ class Channels:
             listeners = self._patterns[pattern][1]
             listeners.pop(listener, None)
             if not listeners:
-                del self._patterns[pattern]
-                self.followed.pop(pattern, None)
+                sparse.remove(self._patterns, pattern)
+                sparse.remove(self.followed, pattern)
 
     def names(self, prefix: bytes) -> list[bytes]:
         """Return the channels that have listeners, of the kind with this prefix."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from epaxos.kv.keyspace import sparse
+
 OnChange = Callable[[bytes], None]
 """Called with a key that has changed, in the middle of a batch: take note of it, and act later."""
 
@@ -31,7 +33,7 @@ class Notifications:
             listeners = self.waiting.get(key, {})
             listeners.pop(on_change, None)
             if not listeners:
-                self.waiting.pop(key, None)
+                sparse.remove(self.waiting, key)
 
     def notify(self, key: bytes) -> None:
         """Tell the listeners of `key` that it has changed."""

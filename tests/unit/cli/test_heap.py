@@ -1,4 +1,4 @@
-"""The process of a replica gives the memory of large blocks back."""
+"""The process of a replica gives freed memory back."""
 
 from __future__ import annotations
 
@@ -8,29 +8,40 @@ import sys
 
 import pytest
 
-PROGRAM = """
+BEGINNING = """
 from epaxos.cli.replica import _be_a_replica
-from epaxos.shell.heap import MALLOC, FreedMemory, sizes
-
-def own_pages():
-    _, resident, of_files, *_ = map(int, open("/proc/self/statm").read().split())
-    return resident - of_files
+from epaxos.shell.heap import MALLOC, FreedMemory, Pools, sizes
 
 _be_a_replica()
 bytes(1 << 24)  # the C library learns from this one to keep smaller blocks
-before = own_pages()
-blocks = [b"x" * (250_000 + size) for size in range(400)]
-full = own_pages()
-last = blocks[-1]  # no heap can shrink below it
-del blocks
+before = sizes().resident_bytes
+"""
+LARGE_BLOCKS = """
+kept = []
+for count in 400, 400, 80:  # the later bursts reuse returned pages, so the allocator has no more free than before
+    blocks = [b"x" * (250_000 + size) for size in range(count)]
+    full = sizes().resident_bytes
+    kept.append(blocks[-1])  # no heap can shrink below it
+    del blocks
+    MALLOC.trim()
+    assert FreedMemory().measure(sizes().resident_bytes) < 20e6, "returned pages must not count as free and resident"
+"""
+SMALL_OBJECTS = """
+pools = Pools()
+objects = [(number, number) for number in range(500_000)]
+full = sizes().resident_bytes
+pools.release()
+del objects[::500]  # the interpreter keeps the first dead tuples for reuse
+del objects
+pools.release()
 MALLOC.trim()
-assert FreedMemory().measure(sizes().resident_bytes) < 20e6, "returned pages must not count as free and resident"
-print(before, full, own_pages())
 """
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="this C library has no such options")
-def test_large_blocks_go_back_to_the_system() -> None:
-    printed = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, text=True).stdout
-    before, full, after = map(int, printed.split())
-    assert full - before > 10_000 > 10 * (after - before)
+@pytest.mark.parametrize("burst", [LARGE_BLOCKS, SMALL_OBJECTS], ids=["large blocks", "small objects"])
+def test_freed_memory_goes_back_to_the_system(burst: str) -> None:
+    program = f"{BEGINNING}{burst}print(full - before, sizes().resident_bytes - before)"
+    printed = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True).stdout
+    taken_bytes, kept_bytes = map(int, printed.split())
+    assert taken_bytes > 15e6 > 3 * kept_bytes
