@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -34,6 +35,9 @@ class Slow(NamedTuple):
     """When it ended, in seconds since 1970."""
     took_us: int
     words: list[bytes]
+    address: bytes
+    """That of the client, like `name`. Both are empty for a replicated command, which does not carry them."""
+    name: bytes
 
 
 class SlowLog:
@@ -44,11 +48,15 @@ class SlowLog:
         self._numbers = itertools.count()
 
     def add(self, command: Command, took_us: int) -> None:
-        """Log a command that has run."""
-        words = _words(command)
+        """Log a command that the state machine has run."""
+        self.add_words(_words(command), took_us, b"", b"")
+
+    def add_words(self, words: Sequence[bytes], took_us: int, address: bytes, name: bytes) -> None:
+        """Log a command of the client with this address and name."""
         if len(words) > WORDS_MAX:
-            words[WORDS_MAX - 1 :] = [b"... (%d more arguments)" % (len(words) - WORDS_MAX + 1)]
-        self.entries.appendleft(Slow(next(self._numbers), int(time.time()), took_us, list(map(_cut, words))))
+            words = [*words[: WORDS_MAX - 1], b"... (%d more arguments)" % (len(words) - WORDS_MAX + 1)]
+        cut = list(map(_cut, words))
+        self.entries.appendleft(Slow(next(self._numbers), int(time.time()), took_us, cut, address, _cut(name)))
 
 
 def _words(command: Command) -> list[bytes]:

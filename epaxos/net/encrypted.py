@@ -281,6 +281,8 @@ class _Encrypted(Endpoint):
         text = self._waiting or self._inner.outgoing()
         if not text:
             return b""
+        # While pieces went out, the inner endpoint may have woken the carrier without being asked.
+        self.has_more = bool(self._waiting) or len(text) > PIECE_BYTES or self._inner.has_more
         self._waiting = b""
         if len(text) > PIECE_BYTES:
             text, self._waiting = memoryview(text)[:PIECE_BYTES], memoryview(text)[PIECE_BYTES:]

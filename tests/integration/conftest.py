@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
-from collections.abc import AsyncIterator
-from unittest.mock import AsyncMock
+from collections.abc import AsyncIterator, Iterator
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
@@ -36,6 +37,13 @@ def chance(request: pytest.FixtureRequest) -> int:
     seed: int = getattr(request, "param", 0)
     draw_order_from(seed)
     return seed
+
+
+@pytest.fixture(autouse=True)
+def unsliced() -> Iterator[None]:
+    """A connection takes its input in one piece. Under the real clock, a busy machine would decide where it pauses."""
+    with patch("epaxos.kv.server.connection.SLICE_US", math.inf):
+        yield
 
 
 @pytest.fixture

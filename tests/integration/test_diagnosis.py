@@ -10,6 +10,7 @@ from epaxos.command import WHOLE, Entry
 from epaxos.config import Config
 from epaxos.kv import slow_log
 from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.server.transaction import MAX_WATCHED
 from tests.conftest import ClusterText
 from tests.support.gateway import Site, ask, expect, open_sites, receive, words
 
@@ -22,7 +23,8 @@ SLOW = "for~i=1,30000~do~redis.sha1hex(i)~end"
 async def test_the_slow_log_names_a_slow_script_with_its_keys(nursery: trio.Nursery) -> None:
     ask = await Site(nursery).log_in(None)
     await ask(f"eval {SLOW} 1 culprit {'x' * 200}")
-    ((_, _, took_us, said, address, name),) = await ask("slowlog get 1")
+    # The fake replica runs a command when it is submitted, so the gateway logs it too, as `eval`.
+    ((_, _, took_us, said, address, name),) = [each for each in await ask("slowlog get") if each[3][0] == "EVAL"]
     assert took_us >= slow_log.SLOW_US and (address, name) == ("", "")
     assert said[:2] == ["EVAL", SLOW.replace("~", " ")] and said[-2:] == ["culprit", "x" * 128 + "... (72 more bytes)"]
     assert await ask("slowlog len") == len(await ask("slowlog get -1")) > 0
@@ -78,3 +80,31 @@ async def test_commands_without_a_result_are_counted_by_reason(
         assert await receive(client, 3 * len(refusal)) == 3 * refusal
         assert {reason: count for reason, count in replica.status()["failed"].items() if count} == {"no_quorum": 4}
         assert 'epaxos_failed_commands_total{reason="no_quorum"} 4\n' in replica.prometheus()
+
+
+async def test_a_request_above_a_limit_counts_as_failed(autojump_clock: MockClock, cluster_text: ClusterText) -> None:
+    async with open_sites(Config.parse(cluster_text())) as sites:
+        reply = await ask(sites.call("CA"), "watch", *(b"%d" % key for key in range(MAX_WATCHED + 1)))
+        assert reply.startswith(b"-REJECTED too_large")
+        assert sites.cluster.replicas["CA"].status()["failed"]["too_large"] == 1
+
+
+async def test_the_slow_log_names_the_client_of_a_local_command_and_no_password(
+    nursery: trio.Nursery, mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site(nursery)
+    ask, answer = await site.log_in(None), site.gateway.answer
+    await ask("client setname agent")
+    with monkeypatch.context() as patch:
+        patch.setattr(site.gateway, "answer", lambda *args: mock_clock.jump(0.02) or answer(*args))
+        for line in ("command count", "AUTH secret", "hello 2 auth default secret"):
+            await ask(line)
+    assert [entry[2:] for entry in await ask("slowlog get")] == [
+        [20_000, said, "", "agent"] for said in (["hello"], ["AUTH"], ["command", "count"])
+    ]
+
+
+async def test_the_list_counts_the_commands_and_patterns_of_a_client(nursery: trio.Nursery) -> None:
+    site = Site(nursery)
+    _client = await site.client("SET k v", "PING", "SUBSCRIBE c", "PSUBSCRIBE a* b* c*", "PUNSUBSCRIBE b*")
+    assert {b"psub=2", b"tot-cmds=5"} <= {*(await site.ask("CLIENT LIST ID 1")).split()}

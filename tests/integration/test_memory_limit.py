@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import io
 import json
+import sys
 import tracemalloc
 from pathlib import Path
 
@@ -254,3 +255,36 @@ async def test_the_keys_that_clients_wait_for_are_bounded(
     refused = await site.connect()
     assert (await ask(refused, new)).startswith(b"-REJECTED too_large")
     assert (await ask(refused, "PING"), len(site.gateway.blocked_clients)) == (b"+PONG\r\n", 3)
+
+
+@pytest.mark.trio
+async def test_a_refused_command_holds_no_keys_while_its_reply_is_unsent(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A hundred of them arrive in one turn, before any reply leaves."""
+    monkeypatch.setattr(blocking, "QUEUES_MAX", 0)
+    mine, theirs = lockstep_stream_pair()
+    Site(nursery).serve(theirs)
+    sent = request(b"BLPOP", *(b"%d" % key for key in range(5_000)), b"0")
+    tracemalloc.start()
+    try:
+        await mine.send_all(sent)
+        await settled()
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < 5 * len(sent)
+    finally:
+        tracemalloc.stop()
+    assert (await mine.receive_some()).startswith(b"-REJECTED too_large")
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("line", ["SUBSCRIBE {}", "BLPOP {} 0"])
+async def test_the_tables_of_a_replica_shrink_when_a_client_leaves(nursery: trio.Nursery, line: str) -> None:
+    site = Site(nursery)
+    _staying = await site.client(line.format("other"))
+    hoarder = await site.client(line.format(" ".join(map(str, range(6_000)))))
+    tables = site.gateway.channels._listeners, site.replica.notifications.waiting, site.gateway.blocked_clients._queues
+    assert max(map(sys.getsizeof, tables)) > 200_000
+    await hoarder.aclose()
+    await settled()
+    assert max(map(sys.getsizeof, tables)) < 70_000 and max(map(len, tables)) == 1

@@ -27,6 +27,7 @@ from epaxos.command import Command
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
+from epaxos.kv.keyspace import sparse
 from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.commands import packed_bytes
 from epaxos.kv.parse.items import Blocking, Stock
@@ -228,13 +229,16 @@ class BlockedClients:
 
     # -- from clients
 
+    def refusal(self, item: Blocking) -> Rejected | None:
+        """Return why a client may not wait for these keys, or None if it may."""
+        if len(self._queues) >= QUEUES_MAX and sum((item.stock, k) not in self._queues for k in item.keys) > FEW_QUEUES:
+            detail = f"clients wait for {QUEUES_MAX} keys here, so a command may add only {FEW_QUEUES}"
+            return Rejected("too_large", detail)
+        return None
+
     def enter(self, waiting: Waiting) -> None:
         """Let a client wait, and begin its first attempt."""
         item = waiting.item
-        if len(self._queues) >= QUEUES_MAX and sum((item.stock, k) not in self._queues for k in item.keys) > FEW_QUEUES:
-            detail = f"clients wait for {QUEUES_MAX} keys here, so a command may add only {FEW_QUEUES}"
-            waiting.fail(0, 1, Rejected("too_large", detail))
-            return
         waiting.queues = tuple(self._queue(item.stock, key) for key in dict.fromkeys(item.keys))
         for queue in waiting.queues:
             queue.waiting[waiting] = None
@@ -282,7 +286,7 @@ class BlockedClients:
             del queue.waiting[waiting]
             queue.idle.pop(waiting, None)
             if not queue.waiting:
-                del self._queues[queue.stock, queue.key]
+                sparse.remove(self._queues, (queue.stock, queue.key))
                 self._notifications.leave([queue.key], queue)
         waiting.queues = ()
 

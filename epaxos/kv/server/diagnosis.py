@@ -46,9 +46,9 @@ def _get(context: Context) -> bytes:
 
 
 def _entry(slow: Slow) -> bytes:
-    """The address and the name of the client are empty: a replicated command does not carry them."""
     numbers = map(replies.integer, (slow.number, slow.at_s, slow.took_us))
-    return replies.array((*numbers, replies.array(map(replies.bulk, slow.words)), replies.bulk(b""), replies.bulk(b"")))
+    client = map(replies.bulk, (slow.address, slow.name))
+    return replies.array((*numbers, replies.array(map(replies.bulk, slow.words)), *client))
 
 
 def _reset(context: Context) -> bytes:

@@ -267,6 +267,7 @@ class Subscriptions:
 
     def _count(self) -> None:
         self.client.subscriptions = sum(map(len, self._of.values()))
+        self.client.patterns = len(self._of.get(_PATTERNS, ()))
 
 
 def _memory_of(name: bytes) -> int:
