@@ -109,8 +109,8 @@ class Malloc:
         self._is_there = hasattr(self._libc, "mallinfo2")  # since glibc 2.33
         if self._is_there:
             self._libc.mallinfo2.restype = _MallocInfo
-        self._least_free_bytes = 0
-        """The lowest amount of free memory in the allocator since the last trim."""
+        self._most_used_bytes = 0
+        """The highest amount of memory in use in the allocator's heap since the last trim."""
         self._least_resident_bytes = 0
         """The lowest resident size since then."""
         self._untouched_bytes: int | None = None
@@ -127,20 +127,20 @@ class Malloc:
             self._libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
 
     def trim(self) -> None:
-        """Return free pages to the system if free or resident memory has grown much since the last trim.
+        """Return free pages to the system if much was freed, or much became resident, since the last trim.
 
-        Returned pages still count as free. If a burst uses and frees them between two calls, only the resident size
-        shows it.
+        The amount of free memory does not tell, since returned pages still count as free. If a burst uses and frees
+        them between two calls, only the resident size shows it.
         """
-        free_bytes, resident_bytes = self.info().fordblks, _resident_bytes()
-        self._least_free_bytes = min(self._least_free_bytes, free_bytes)
+        info, resident_bytes = self.info(), _resident_bytes()
+        self._most_used_bytes = max(self._most_used_bytes, info.uordblks)
         self._least_resident_bytes = min(self._least_resident_bytes, resident_bytes)
-        grown_bytes = max(free_bytes - self._least_free_bytes, resident_bytes - self._least_resident_bytes)
-        if min(grown_bytes, free_bytes) > min(SPARE_BYTES, SPARE_SHARE * resident_bytes):
+        spare_bytes = max(self._most_used_bytes - info.uordblks, resident_bytes - self._least_resident_bytes)
+        if min(spare_bytes, info.fordblks) > min(SPARE_BYTES, SPARE_SHARE * resident_bytes):
             if self._untouched_bytes is None:
                 self._untouched_bytes = _absent_bytes()
             self._libc.malloc_trim(0)
-            self._least_free_bytes, self._least_resident_bytes = free_bytes, _resident_bytes()
+            self._most_used_bytes, self._least_resident_bytes = info.uordblks, _resident_bytes()
 
     def returned_bytes(self) -> int:
         """Estimate the bytes that `trim` has returned. They still count as mapped, and as free in `info`."""
