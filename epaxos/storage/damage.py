@@ -23,6 +23,8 @@ class SpoiledRecord(StorageError):
     """The record under `key` fails its checksum. The records around it can still be read."""
 
     key = b""
+    hidden_bytes = 0
+    """The length of the prefix of `key` that the view which was scanned does not show."""
 
 
 class SpoiledPart(SpoiledRecord):
@@ -51,7 +53,7 @@ def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple
                 first = key + b"\0"
             return
         except SpoiledRecord as error:
-            spoiled = error.key
+            spoiled = error.key[error.hidden_bytes :]
         yield from ((key, len(value)) for key, value in records.scan(first, spoiled))
         if is_spoiled(records, spoiled) or records.get(spoiled) is not None:
             yield spoiled, 0

@@ -15,6 +15,7 @@ from typing import Final
 
 from epaxos.ids import InstanceId
 from epaxos.protocols.interface import LogView
+from epaxos.storage.damage import SpoiledRecord
 
 EPOCHS: Final = b"ec"
 EPOCHS_END: Final = b"ed"
@@ -68,4 +69,8 @@ class _Prefixed:
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         prefix = self._prefix
-        return ((key[len(prefix) :], value) for key, value in self._log.scan(prefix + first, prefix + last))
+        try:
+            yield from ((key[len(prefix) :], value) for key, value in self._log.scan(prefix + first, prefix + last))
+        except SpoiledRecord as error:
+            error.hidden_bytes += len(prefix)
+            raise
