@@ -6,13 +6,16 @@ runs N seeds.
 
 import random
 import sys
+from itertools import islice
+from unittest.mock import patch
 
 import pytest
 
 from epaxos.engine.apply.applied_log import CUT
+from epaxos.engine.epochs.record_keys import protocol_log, protocol_prefix
 from epaxos.engine.snapshot import repair
 from epaxos.engine.snapshot.backups import Pin, Unpin
-from epaxos.engine.snapshot.store import part_key, snapshot_of
+from epaxos.engine.snapshot.store import Snapshots, part_key, snapshot_of
 from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
@@ -253,6 +256,28 @@ def test_garbage_around_damage_is_found_in_both_stages():
     disk.write(WriteBatch(((b"b", b"22"), (b"f", b"1")), (b"e",), 2))
     disk.sync()
     assert list(scan_garbage(disk, b"a", b"z")) == [(b"a", 1), (b"b", 2), (b"c", 0), (b"f", 1)]
+
+
+def test_a_scan_of_a_later_epoch_gets_past_a_damaged_record():
+    disk = MemoryDisk()
+    disk.write(WriteBatch(tuple((protocol_prefix(1) + key, b"1") for key in (b"l1", b"l2", b"l3")), (), 1))
+    disk.sync()
+    disk.damage(protocol_prefix(1) + b"l2")
+    found = scan_garbage(protocol_log(disk, 1), b"l", b"m")
+    assert list(islice(found, 4)) == [(b"l1", 1), (b"l2", 0), (b"l3", 1)]
+
+
+def test_a_repair_asks_again_for_a_checkpoint_that_the_others_have_skipped():
+    cluster = begun(**RETAINING)
+    cluster.submit(0, set_("late", "v"))
+    run(cluster, 1)
+    own = cluster.sites[0].engine.checkpoints.snapshots
+    with patch.object(Snapshots, "is_busy", property(lambda self: self is not own)):
+        spoil(cluster, 0, key := max(key for key in replaceable(cluster, 0) if key[:1] == b"c"))
+        run(cluster, 1)
+    assert pending(cluster, 0) == {key}
+    run(cluster, 20)
+    assert not pending(cluster, 0)
 
 
 if __name__ == "__main__":

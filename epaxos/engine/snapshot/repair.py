@@ -163,13 +163,17 @@ class Repair(Sleeper):
         return self._epoch_log.current.votes and not (checkpoints.needs_snapshot or checkpoints.snapshots.is_writing)
 
     def _lacks_checkpoint(self, key: bytes, covering: int | None) -> bool:
-        """True if only a snapshot that is not begun yet can replace the record."""
-        newest = self._checkpoints.snapshots.manifest
+        """True if no snapshot that a majority holds can replace the record.
+
+        CA's own is not enough. VA and IR skip checkpoint 3 if they are still writing snapshot 2, and an idle cluster
+        makes no other. CA's snapshot 3 would then never be confirmed.
+        """
+        held = self._checkpoints.agreement.held
         if self.pending[key] != NEVER:
             return False
         if (number := snapshot_of(key)) is not None:
-            return newest is not None and newest.number <= number
-        return self._covers(key) is not None and (covering is None or newest is None or newest.number < covering)
+            return self._checkpoints.snapshots.manifest is not None and held <= number
+        return self._covers(key) is not None and (covering is None or held < covering)
 
     def _is_garbage(self, key: bytes) -> bool:
         """True if the record belongs to a dropped snapshot, or to the compacted log."""
