@@ -101,7 +101,7 @@ async def test_a_failed_backup_leaves_the_old_file(autojump_clock, cluster, tmp_
     with pytest.raises(epaxos.StorageError, match="checksum"):
         await save(path, flipping)
     await cluster.stop("VA", "IR")
-    for _ in range(2 * len(export.HOLDERS)):
+    for _ in range(2 * len(export.PIN_OWNERS)):
         with trio.move_on_after(0.1):
             await ca.backup(path)
     with pytest.raises(epaxos.Refused, match="epaxos recover"):
@@ -147,7 +147,7 @@ async def test_bad_requests(autojump_clock, cluster, tmp_path):
             await ca.backup(path)
     with pytest.raises(epaxos.StorageError, match="cannot be written"):
         await ca.backup(tmp_path / "no" / "file")
-    for _ in export.HOLDERS:
+    for _ in export.PIN_OWNERS:
         ca.export("BEGIN")
     for arguments, why in ((["BEGIN"], "in progress"), (["READ", "x"], "no such backup"), (["READ"], "takes BEGIN")):
         with pytest.raises(epaxos.Refused, match=why):

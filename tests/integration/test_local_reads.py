@@ -107,7 +107,7 @@ async def test_a_program_declares_its_prefixes_at_every_start(autojump_clock: Mo
         ([f"{number}:" for number in range(1000)], {}, epaxos.ConfigError, "1 to 64 prefixes, not 1000"),
         ("k" * 257, {}, epaxos.ConfigError, "at most 256 bytes"),
         (None, {}, TypeError, "str or bytes"),
-        ({"k": "IR"}, {}, TypeError, "`at` names the holders"),
+        ({"k": "IR"}, {}, TypeError, "`at` names the leaseholders"),
     ],
     ids=["holder", "short", "zero", "text", "many", "long", "none", "mapping"],
 )
@@ -217,7 +217,7 @@ async def test_a_leader_with_a_small_commit_quorum_revokes_dead_holders(
 async def test_a_program_is_warned_of_a_lease_that_outlasts_its_commands(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
-    for lease_ms in (9_000, 10_000):
+    for lease_ms in (3_000, 10_000):
         await cluster.replicas["CA"].local_reads("k", lease_ms=lease_ms, dry_run=True)
     assert ["a lease of 10000 ms" in each["text"] for each in cluster.events("CA", "lease_too_long")] == [True]
 

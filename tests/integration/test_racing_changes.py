@@ -87,7 +87,8 @@ async def test_a_committed_change_whose_voters_do_not_enter_is_not_reported_as_d
     propose = changes.Changes._propose
 
     async def propose_without_va(self: changes.Changes, *arguments: object) -> bool:
-        await cluster.stop("VA")
+        for wire in (*cluster.network.wires("VA", "CA"), *cluster.network.wires("VA", "IR")):
+            wire.stall()  # CA would notice a stop at once, and refuse the change
         return await propose(self, *arguments)
 
     monkeypatch.setattr(changes.Changes, "_propose", propose_without_va)
