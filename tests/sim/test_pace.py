@@ -108,6 +108,21 @@ def test_lossy_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
     assert paced_us < 1.03 * unpaced_us
 
 
+def test_pings_that_wait_behind_the_load_are_not_taken_for_jitter():
+    bench = cluster()
+    for waited_us in range(80_000, 280_000, 20_000):
+        bench.nodes[0].engine.admission.measured(bench.now_us, MATRIX.index("OR"), 60_000 + waited_us)
+    assert load(bench, 150, 2)[-1][0] > 20_000
+
+
+def test_the_pace_outlasts_an_epoch():
+    bench = cluster()
+    load(bench, 150, 2)
+    admission = bench.nodes[0].engine.admission
+    admission.enter(bench.nodes[0].engine.me)
+    assert admission.pace.interval_us > 20_000
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["OR", "JP"])
 def test_the_longer_way_round_a_dead_peer_is_not_taken_for_load(victim):
@@ -123,6 +138,10 @@ BROKEN = {
     "pace-takes-jitter-for-load": (
         (_PACE, "max(MARGIN_US, self._jitter_us)", "MARGIN_US"),
         lambda patch: test_lossy_links_are_not_taken_for_load("epaxos", "jitter=20ms", patch),
+    ),
+    "pace-takes-load-for-jitter": (
+        (_PACE, "each[len(each) // 16]", "each[len(each) // 4]"),
+        lambda _: test_pings_that_wait_behind_the_load_are_not_taken_for_jitter(),
     ),
     "pace-takes-a-detour-for-load": (
         (_PACE, "self._fastest_us, self._fastest_now_us, self._links_changed_us = {}, {}, now_us", "pass"),
