@@ -167,7 +167,7 @@ cdef int64_t SLOW_US = max(slow_log.SLOW_US, tick.tv_nsec // 1_000 * 3 // 2)
 
 
 cdef inline int64_t coarse_us() noexcept:
-    """The monotonic time of the kernel's last tick. Reading the exact time would slow down every GET."""
+    """The monotonic time of the kernel's last tick. Reading the exact time would slow down every INCR."""
     cdef timespec now
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now)
     return now.tv_sec * 1_000_000 + now.tv_nsec // 1_000
@@ -367,7 +367,7 @@ cdef class Kv:
 
     cdef int apply(self, Walk *walk, int64_t commands, Buffer *out, Py_ssize_t number) except -1:
         """Run the next `commands` commands, which are span `number`; without `out` no replies are wanted."""
-        cdef int64_t left = commands, began_us = coarse_us(), ended_us
+        cdef int64_t left = commands, began_us, took_us
         cdef uint32_t first, end
         while left:
             first = walk.i
@@ -380,13 +380,14 @@ cdef class Kv:
                 self.values.expect_value(walk.hashes[first + VALUES_AHEAD])
             if out != NULL and self.values.expiring and self.reads_expired(walk, first, end):
                 self.unanswered.append(Unanswered(number, commands - left, out.size))
-            else:
+            elif walk.table[first].op == GET or walk.table[first].op == SET:  # too fast to be worth a look at the clock
                 self.command(walk, first, end, out)
-                ended_us = coarse_us()
-                if ended_us - began_us >= SLOW_US:
-                    self.pure.slow_log.add(command_of(walk, first, end), ended_us - began_us)
-                    ended_us = coarse_us()
-                began_us = ended_us
+            else:
+                began_us = coarse_us()
+                self.command(walk, first, end, out)
+                took_us = coarse_us() - began_us
+                if took_us >= SLOW_US:
+                    self.pure.slow_log.add(command_of(walk, first, end), took_us)
             walk.i = end
             walk.position += 1
             left -= 1
