@@ -25,7 +25,9 @@ PARTS: Final = {
     "latency": Part(True, f"{_FIVE} --etcd", f"--protocols epaxos,raft {_SMALL}"),
     "local": Part(True, "compare --leaders best --workload ycsb-b --local-reads --seconds 15 --seeds 3", _SMALL),
     "load": Part(
-        True, "compare --leaders best --conflicts 2 --rates 3,6,12 --seconds 7 --seeds 3", "--clients 1 --seconds 1"
+        True,
+        "compare --leaders best --conflicts 2 --rates 2,10,40,100,400,1000 --seconds 4 --seeds 3 --etcd",
+        "--rates 2,40 --clients 1 --seconds 1",
     ),
     "failover": Part(True, "failover --rate 40 --seconds 4 --seeds 3 --tuned", "--rate 5 --seeds 1"),
     "peers": Part(

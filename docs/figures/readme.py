@@ -8,20 +8,21 @@ from typing import Final
 from docs.figures.tables import Pieces, name_of, whole_ms
 from docs.figures.verdicts import longest_waits
 from epaxos.bench.harness import etcd
-from epaxos.bench.report.findings import Findings, Table, doubts
+from epaxos.bench.report.findings import Findings, Table, doubts, flaws
 from epaxos.bench.report.plain import Result
 from epaxos.terminal.tables import ABSENT, ms
 
 _SYSTEMS: Final = ("epaxos", "raft", etcd.NAME)
 
 
-def result(latency: Result) -> Pieces:
-    """Yield the one result of the first screen."""
-    found = Findings(latency)
-    ours, _, theirs = _latencies(found, "writes", "p50")
+def result(load: Result) -> Pieces:
+    """Yield the one result of the first screen: at the highest load at which the machine does not limit etcd."""
+    pairs = ([cell for cell in cells if cell["protocol"] != "raft"] for cells in Findings(load).loads.values())
+    *_, (ours, theirs) = ((ours, theirs) for ours, theirs in pairs if not flaws(ours) and not doubts(theirs))
+    ours_ms, theirs_ms = (whole_ms(each["kinds"]["writes"]["p50"]) for each in (ours, theirs))
     yield (
-        f"In five emulated regions, at {found.rates[0]:.0f} commands/s, **the median write takes {ours} ms, against"
-        f" {theirs} ms in etcd**."
+        f"In five emulated regions, at {ours['offered_per_s']:,.0f} commands/s, **the median write takes {ours_ms} ms,"
+        f" against {theirs_ms} ms in etcd**."
     )
 
 

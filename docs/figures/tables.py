@@ -8,7 +8,18 @@ from typing import Final
 from epaxos.bench.experiments.contention import LOADS
 from epaxos.bench.harness import etcd
 from epaxos.bench.harness.sites import VERDICT_SLACK_US, VERDICT_TOLERANCE
-from epaxos.bench.report.findings import FIGURES, Findings, Table, doubts, failures, verdict, with_interval
+from epaxos.bench.report.findings import (
+    FIGURES,
+    Findings,
+    Table,
+    busiest,
+    doubts,
+    failures,
+    flaws,
+    saturation,
+    verdict,
+    with_interval,
+)
 from epaxos.bench.report.peers import in_order
 from epaxos.bench.report.plain import Result
 from epaxos.terminal.tables import ABSENT, ms, percent
@@ -59,19 +70,30 @@ def duels(result: Result) -> Pieces:
     """Yield a row for each workload and kind of command, with EPaxos beside Raft."""
     found = Findings(result)
     head = ["load", "commands", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
-    busy = ["CPUs busy, EPaxos / Raft"] * (len(found.rates) > 1)
     rows = [
-        [
-            *(load, f"{ours['kinds'][kind]['count']:,} {kind}", *_latency(ours, kind), *_latency(raft, kind)),
-            *(" / ".join(percent(each["busy_share"]) for each in (ours, raft)) for _ in busy),
-        ]
+        [load, f"{ours['kinds'][kind]['count']:,} {kind}", *_latency(ours, kind), *_latency(raft, kind)]
         for load, kind, ours, raft in found.duels()
     ]
-    yield Table([*head, *busy], rows, 1)
+    yield Table(head, rows, 1)
     yield _offered(found)
     if result["load"].get("local_reads"):
         shares = (f"{percent(cell['local_share'])} under {name_of(cell['protocol'])}" for cell in found.cells)
         yield f"Answered locally: {', '.join(shares)}."
+
+
+def offered_load(result: Result) -> Pieces:
+    """Yield a row for each load and system, with what limits it."""
+    found = Findings(result)
+
+    def figures(cell: Result) -> list[str]:
+        if flaws(cell):
+            return ["overloaded", *[ABSENT] * 4]
+        latencies = (with_interval(cell["kinds"]["writes"], name) for name in FIGURES)
+        return [*latencies, percent(cell["busy_share"]) + " !" * bool(saturation(cell)), *busiest(cell)]
+
+    rows = [[f"{cell['offered_per_s']:,.0f}", name_of(cell["protocol"]), *figures(cell)] for cell in found.cells]
+    yield Table(["commands/s", "", *FIGURES, "CPUs busy", "busiest replica: µs", "bytes"], rows, 2)
+    yield " ".join([f"{found.cells[0]['about']}.", _offered(found), *result["notes"]])
 
 
 def lossy(results: Sequence[Result]) -> tuple[Table, str]:

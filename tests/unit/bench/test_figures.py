@@ -19,6 +19,7 @@ def test_the_pages_show_the_raw_results(repository):
         assert pages.filled(text, results) == text, "make figures ARGS=--render"
 
 
+@pytest.mark.slow  # a release must have them so; between releases, one part may be measured again
 def test_all_figures_are_of_one_commit(repository):
     (commit,) = {each["provenance"]["commit"] for each in pages.read(repository).values()}
     assert not commit.endswith("+"), "the checkout had changes"
