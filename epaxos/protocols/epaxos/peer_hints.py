@@ -2,6 +2,10 @@
 
 The roles read it, as `State.peers`, to time their retransmissions and recoveries and to choose peers. It holds hints
 only, so safety never depends on it.
+
+A *scheduled* batch, which is one on a hot key, waits for every replica of a majority that its coordinator chooses. So
+one slow peer would stall that key. A peer whose acknowledgement was overdue is *avoided*: it is left out of that choice
+for a while. It is *punctual* when it answers in time again. A *lane* is the sequence of slots of one coordinator.
 """
 
 from __future__ import annotations
@@ -79,7 +83,8 @@ class Peers:
 
         A ping has *met a queue* if it took clearly longer than the link's round trip and its jitter. Jitter is
         estimated from the spread of the fastest quarter of the pings: on a noisy link even those differ, while a queue
-        that is empty now and then leaves them equal.
+        that is empty now and then leaves them equal. That spread is a small part of the whole, so it is scaled up.
+        Recoveries and copies of batches hold back on a link with a queue, so mere noise must not pass for one.
         """
         samples_us = self._rtts_us[peer]
         samples_us.append(rtt_us)
@@ -104,8 +109,8 @@ class Peers:
     def avoid(self, peer: ReplicaId, now_us: int, least_us: int) -> None:
         """Avoid a peer that has not acknowledged in time: for `least_us`, or twice as long as lately.
 
-        An *avoided* peer is left out where this replica can choose whom to wait for. The time doubles if the peer fails
-        again soon after its return, so a peer that stays slow delays ever fewer commands.
+        The time doubles if the peer fails again soon after its return, so a peer that stays slow delays ever fewer
+        commands. A failure during the period does not count: one stall makes many batches overdue.
         """
         until_us, for_us = self._avoided.get(peer, (0, 0))
         if now_us >= until_us:

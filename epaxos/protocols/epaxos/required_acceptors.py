@@ -33,11 +33,15 @@ F3 and F4 hold below it too, since replicas learn of the version at different ti
 
 @cache
 def required_acceptors(n: int, lane: ReplicaId, oq: int) -> tuple[ReplicaId, ...]:
-    """Return the required acceptors of an immediate instance of this lane (F1). `oq` is not 0 if it names the fixed
-    quorum (K5).
+    """Return the required acceptors of an instance that the replica `lane` proposes on the fast path (F1).
 
-    Among three replicas they are the coordinator and the next lane, so that of any two coordinators one is a required
-    acceptor of the other. In other clusters, and for a replica outside the fixed quorum, they are all replicas.
+    Among three replicas they are the coordinator and the next one, so that of any two coordinators one is a required
+    acceptor of the other. Say that C's agreement were enough for both A's x and B's conflicting y. If A and B lose
+    their decisions and C stays down, only C knows which came first, and both recoveries must wait for it (S63).
+
+    Larger clusters have such runs with two dead replicas (S65), so there all replicas are required. They are also if
+    `oq` is not 0. The coordinator is then outside the *fixed quorum*, the majority that decides batches on hot keys by
+    itself, and one dead replica of that quorum could be the only one to know the order (S64).
     """
     return (lane, (lane + 1) % n) if n == 3 and not oq else tuple(range(n))
 
@@ -57,8 +61,8 @@ def have_required_agreed(state: State, instance: Instance, leading: Leading) -> 
 def is_never_fast(state: State, id_: InstanceId, replies: Mapping[ReplicaId, RecoverOK]) -> bool:
     """True if answers to Recover, none of them with a vote, show that no fast decision was or will be revealed (F3).
 
-    The coordinator is a required acceptor itself. If it has lost its record, or has scheduled the instance, it has not
-    agreed.
+    The coordinator is a required acceptor itself. If it has lost its record, or has scheduled the instance for a later
+    time instead of using the fast path, it has not agreed.
 
     Only the coordinator decides fast, and it does not after it has promised a ballot. But its acknowledgement alone
     proves nothing: it may have answered a client, and then lost the record of the decision in a power cut. A NOP would

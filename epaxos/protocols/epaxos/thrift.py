@@ -3,6 +3,8 @@
 Say that A needs one acknowledgement, and B and C are in the same room. A asks B alone, and C goes on sleeping. If B has
 not replied after `THRIFT_US`, the caller (`coordinator` or `reads`) asks C too. Safety does not depend on it, since any
 message may be lost.
+
+A request is *lone* if its caller has no other open, and a peer is *near* if it answers within a few milliseconds.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ from epaxos.protocols.interface import SetTimer
 THRIFT_US: Final = 10_000
 """After this time a thrifty request goes to the other peers too."""
 GENEROUS_US: Final = 1_000_000
-"""The time for which every request goes to all peers, after a thrifty one was overdue."""
+"""The time for which every request goes to all peers, after a thrifty one was overdue.
+
+Peers that stall again and again then cost one wait of `THRIFT_US` in this time, and not one for each request.
+"""
 PREFERENCE_US: Final = 1_000
 """How much longer the round trip to a preferred peer may be. Its answer saves a sync, which takes about this long."""
 
@@ -39,6 +44,9 @@ class Thrift:
         A *preferred* peer is one whose agreement spares the caller a sync, and a *laggard* one that was late the last
         time. A peer that is both is asked in addition. Say that B stalled once. If it were never asked again, it could
         not show that it has recovered, and every later write would pay for the sync.
+
+        Below `SCHEDULED_SINCE` no peer is skipped. An older release does not name in its proposals a batch that it has
+        learned from a Commit alone, so it would miss its own fast path.
         """
         state, peers = self._state, self._state.peers
         if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:

@@ -11,6 +11,9 @@ Say that A proposes x and dies. It may have decided x and replied to its client,
    in either direction. `verdict` keeps x, drops it, or waits until those are decided (V1 … V4, W1 … W6).
 4. D proposes the result in an ordinary round of votes.
 
+That is for an *immediate* instance, as in classic EPaxos. A *unanimous* one is decided by equal acknowledgements of one
+fixed majority, the *quorum members*, and its candidate is their acknowledgement. A *slow quorum* is any majority.
+
 A restarted replica also recovers its own undecided instances. It never acts for ballot 0 again, since it does not know
 what it has proposed there (S18).
 """
@@ -113,9 +116,12 @@ class Recoverer:
         """Return the instances whose recovery may begin now. On full links, each awaits an echo (R6).
 
         A recovery waits in the same queues as the messages that it is to replace, and adds the batch to each of them.
-        So it is put off until the peers behind those queues have echoed a probe, if they are still sending. Most
-        instances are decided by then. A queue that pings show counts for `QUEUED_WAIT_US` at most. While a quorum
-        answers late, every link counts as full.
+        So it waits for the *echo* of each peer behind such a queue: the answer to a probe, which shows that all earlier
+        messages have got through. Most instances are decided by then. A peer that has stopped sending is not awaited,
+        since a dead or hung one never echoes.
+
+        A queue that pings show counts for `QUEUED_WAIT_US` at most. While a quorum answers Recover late, the recoveries
+        themselves are stuck in queues, so every link counts as full, and the wait has no such limit.
         """
         state, now_us = self.state, self.state.now.mono_us
         running = (each.recovery for each in map(state.live.get, self.active) if each and each.recovery)
@@ -137,14 +143,14 @@ class Recoverer:
         return admitted
 
     def _is_late(self, recovery: Recovery) -> bool:
-        """True if the nearest slow quorum should have answered Recover by now."""
+        """True if the nearest slow quorum should have answered Recover by now: after a round trip and two saves."""
         state, peers = self.state, self.state.peers
         rtts_us = sorted(peers.rtt_us[p] or peers.round_trip_us for p in state.others if p not in peers.gone)
         due_us = max(rtts_us[: state.quorums.slow - 1], default=0) + state.retry_us
         return state.now.mono_us - recovery.since_us > due_us + 2 * state.disk.peer_us(state.now.mono_us)
 
     def _resume(self) -> None:
-        """Try the postponed recoveries again, except those that another replica has begun meanwhile."""
+        """Try the postponed recoveries again. One that another replica has begun is dropped, so as not to outbid it."""
         live, undecided = self.state.live, [id_ for id_ in self._postponed if id_ not in self.state.decided]
         self._postponed = {id_: self._postponed[id_] for id_ in undecided if live[id_].bal == self._postponed[id_][0]}
         for early in (False, True):
@@ -155,8 +161,8 @@ class Recoverer:
     def start(self, instances: list[Instance], *, early: bool = False) -> None:
         """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
 
-        With `early`, a quorum member that has answered a unanimous instance saves a round trip (K7). The cost is a
-        Validate to every peer, which is useless if the answers of the quorum members differ.
+        With `early`, a quorum member that has answered a unanimous instance validates at once, and saves a round trip
+        (K7). The cost is a Validate to every peer, which is useless if the answers of the quorum members differ.
         """
         if not instances:
             return
@@ -255,7 +261,11 @@ class Recoverer:
             self._propose(instance, *found)
 
     def _extend_deadline(self, instance: Instance) -> None:
-        """Wait for more answers than a slow quorum, for a quarter of the time that the quorum took."""
+        """Wait for more answers than a slow quorum, for a quarter of the time that the quorum took.
+
+        A further answer may hold a vote or rule the candidate out, which spares the validation and any wait for
+        competitors. The wait is short, since the silent replica may be dead although its link is still up.
+        """
         recovery = instance.recovery
         assert recovery is not None
         if recovery.evidence_until_us is None:
@@ -375,7 +385,11 @@ class Recoverer:
         self._send_waiting(instance)
 
     def _send_commits(self, recovery: Recovery) -> None:
-        """Send each replica with a partial list the decisions that it lacks. It would name those ids again (W6)."""
+        """Send each replica with a partial list of competitors the decisions that it lacks (W6).
+
+        A list is *partial* if its sender has more competitors than a message holds. Without these decisions it would
+        name the same ids at the next attempt, and the recovery would never hear of the others.
+        """
         state = self.state
         for peer, answer in recovery.validated.items():
             if peer != state.me and isinstance(answer, ValidatePart):
@@ -412,8 +426,7 @@ class Recoverer:
         self.state.send(self.state.others, message)
 
     def look_again(self) -> None:
-        """Pass the ids in `State.changed_ids` to the recoveries that wait for them. Each checks only that
-        competitor."""
+        """Pass the ids that were just decided, or announced by Waiting, to the recoveries that wait for them."""
         state = self.state
         while state.changed_ids:
             other = state.changed_ids.pop()
@@ -426,7 +439,10 @@ class Recoverer:
 
     @_or_abstain
     def _on_competitor(self, instance: Instance, other: InstanceId) -> None:
-        """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out."""
+        """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out.
+
+        A competitor *yields* if it is decided as a NOP, or with a dependency on the candidate. Both can then stand.
+        """
         recovery = instance.recovery
         assert recovery is not None
         if other not in recovery.against:
@@ -456,7 +472,7 @@ class Recoverer:
         return recovery is not None and recovery.needs_all_of_q
 
     def needs(self) -> list[InstanceId]:
-        """Return the competitors that recoveries of this replica wait for."""
+        """Return the competitors that recoveries here wait for, so that `protocol` asks for them or recovers them."""
         needed: list[InstanceId] = []
         for id_ in list(self.competing):
             instance = self._competing(id_)
@@ -469,7 +485,10 @@ class Recoverer:
     # -- step 4
 
     def _propose(self, instance: Instance, payload: Payload, dep: Vector) -> None:
-        """Enter the last stage, and send Accept for this value at the ballot of the recovery."""
+        """Enter the last stage, and send Accept for this value at the ballot of the recovery.
+
+        A large batch is left out for peers that have it, since a second copy would hold up their link.
+        """
         recovery = instance.recovery
         assert recovery is not None
         recovery.enter(Stage.VOTES, self.state.now.mono_us)
@@ -504,7 +523,8 @@ class Recoverer:
         """Send unanswered messages again, after a round trip and then ever more rarely.
 
         A wait for all of Q or for competitors that lasts too long starts over with a new ballot, because a replica in Q
-        may have crashed (W5, S7).
+        may have crashed (W5, S7). Until then Waiting is repeated: if it was lost, two recoveries may await each other.
+        Recover is not repeated for a lane whose missed decisions are arriving from a peer (`is_supplied`).
         """
         if self._postponed:
             self._resume()
@@ -624,7 +644,7 @@ def may_validate_early(instance: Instance) -> bool:
 def on_waiting(state: State, message: Waiting) -> None:
     """Store a Waiting message: k replicas other than the coordinator pre-accepted the id with `dep`.
 
-    That fact stays true for ever (I20).
+    That fact stays true for ever (I20), so its ballot does not matter. The largest k rules out the most competitors.
     """
     if message.id not in state.decided:
         known = state.facts.get(message.id)

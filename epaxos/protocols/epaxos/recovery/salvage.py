@@ -1,6 +1,9 @@
 """Salvage: the best guess at the unexecuted instances, from the records of fewer replicas than a recovery needs.
 
 `epaxos recover` calls it through `Protocol.salvage`. It only reads the logs. A running replica never uses it.
+
+A *NOP* is a decision without effect. An id that a guess depends on needs a decision too, or that guess could never
+execute. A dependency on a slot includes all lower slots of its *lane*, the slots that one replica (its *owner*) fills.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ def _guess(copies: Sequence[Instance], zero: Vector) -> Salvaged:
     """Return the guess for one instance from its copies: a decision as it is, and otherwise the batch if any has it.
 
     Say that the only survivor C has the batch, and has voted for a NOP in a recovery that never ended. The lost
-    replicas A and B may have decided the batch, and replied to its client. So the batch is kept.
+    replicas A and B may have decided the batch, and replied to its client. So the batch is kept. Among its copies the
+    newest vote wins, as in Paxos.
     """
     for each in copies:
         if each.phase is Phase.COM and each.payload is not None:

@@ -12,7 +12,11 @@ for a garbage-collected write can a NOP be proposed in error, and then a majorit
 Q is the set of replicas whose answers the recovery has read. A slow quorum lacks f replicas, and a fast quorum e; among
 five, both are 2. A *fast* decision is made by a fast quorum that agrees with `initDep`, the coordinator's proposal. The
 *candidate* is the value that may have been decided so. A *competitor* is a conflicting instance with no dependency on
-it in either direction. `kinds` explains voted and unanimous instances, and the fixed quorum.
+it in either direction.
+
+Only an *immediate* instance has that fast path. A *scheduled* one is acknowledged at an appointed time by one majority,
+and is of one of two kinds. A *voted* one is decided by votes alone. A *unanimous* one is also decided by equal
+acknowledgements of the *fixed quorum*, a majority that stays the same for an epoch.
 """
 
 from __future__ import annotations
@@ -37,6 +41,8 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
     promise, D's NOP would win.
 
     Without a vote in Q, no lower ballot can gather a quorum of votes any more, since all of Q have promised this one.
+    So a voted instance was not decided, and becomes a NOP (L5). So does an immediate one if its coordinator is in Q,
+    and the answers show that it has told no client of a fast decision (R2).
     """
     voted = [reply for reply in replies.values() if reply.phase == Phase.ACC]
     if voted:  # R1: repeat the newest vote by `abal`, never by the ballot just promised (S1)
