@@ -21,7 +21,7 @@ from epaxos.storage.damage import scan_garbage
 PACE: Final = 4
 """The number of records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
 STEP_RECORDS: Final = 16
-"""The number of records that each step may delete beyond that."""
+"""The number of records that each step may delete beyond that. Steps are small, since commands wait for that write."""
 
 
 class Cleaner:
@@ -69,7 +69,8 @@ class Cleaner:
         An epoch goes only once compaction has passed its Stop. Until then a restart replays its batches, and peers pull
         them.
         """
-        self._ranges.append((pulled_key(self._gone), pulled_key(gone)))  # a snapshot at `gone` needs its base
+        # The records of SCC `gone` itself stay. They have the protocol's data, without which its snapshot is not sent.
+        self._ranges.append((pulled_key(self._gone), pulled_key(gone)))
         self._gone = gone
         oldest = self._epoch_log.at(gone).number
         for epoch in self._epoch_log.epochs:
@@ -79,6 +80,6 @@ class Cleaner:
 
 def _ranges_of(epoch: Epoch) -> list[tuple[bytes, bytes]]:
     found = [(epoch_key(kind, epoch.number), epoch_key(kind, epoch.number + 1)) for kind in (VOTES, STAGED)]
-    if not epoch.number:
+    if not epoch.number:  # the protocol's keys in epoch 0 have no prefix of the epoch
         found += [(letter, bytes([letter[0] + 1])) for letter in spec_of(epoch.configuration.protocol).prefixes]
     return found

@@ -1,7 +1,11 @@
 """Asks peers for executed SCCs: a learner always, and a voter once a peer has left its epoch.
 
-One request is in flight at a time. Its window doubles while answers arrive promptly, so a long link fills, and votes
-queue only briefly on a slow one. The source changes when it is silent, or has had nothing new for a while.
+An *SCC* is a group of commands that execute together, and an *epoch* is a period with one set of voters. A peer that
+has left an epoch votes in it no more, so a voter that lags may find no quorum to learn the rest from.
+
+One request is in flight at a time. Its *window*, the bytes that the source may send, doubles while answers arrive
+promptly, and halves otherwise. So a long link fills, and votes queue only briefly on a slow one. The source changes
+when it is silent, or has had nothing new for a while.
 
 `Reconfiguration` drives the client, and applies or stages each complete answer. An answer counts only if it matches the
 open request and this incarnation, and passes its checksum.
@@ -32,7 +36,8 @@ from epaxos.messages import Compacted, Pull, Pulled
 from epaxos.protocols.interface import NEVER, Note, Now
 
 RETRY_US: Final = HOLD_US + 300_000
-"""A source is silent after this time and two round trips. It doubles with each silence in a row."""
+"""A source is silent after this time and two round trips. An idle one holds a request for `HOLD_US`. The time doubles
+with each silence in a row, so that an answer on a slow link can still arrive."""
 IDLE_US: Final = 1_000_000
 """Another source is tried after this time without a new SCC: this one may be cut off from the rest."""
 
@@ -105,6 +110,7 @@ class PullClient:
         """Send the next request if it is due. It omits the `staged` ids. Return the latest time to call again."""
         now_us, request = self._out.now.mono_us, self._request
         sources = self._sources()
+        # A source that is no longer among the preferred, and has not begun to answer, gets only one more round trip.
         if request is not None and request.source not in sources and request.checksum is None:
             self._due_us = min(self._due_us, now_us + self._rtt_us(request.source) + SLACK_US)
         if now_us < self._due_us:
@@ -114,20 +120,26 @@ class PullClient:
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
             self._retry_us = min(2 * self._retry_us, RETRY_US_MAX)
         fetcher = self._checkpoints.fetcher
+        # A snapshot that is being fetched would replace the pulled SCCs. If that fetch stalls, a peer may have the log.
         if not sources or (fetcher.source is not None and not fetcher.is_stalled(now_us)):
             return NEVER
+        # The peer that was given up longest ago, so that each gets its turn. Of those never given up, the nearest.
         source = min(sources, key=lambda peer: (self._left_us.get(peer, -1), self._rtt_us(peer)))
         self._request = _Request(source, self._pull(source, staged), self._out.now)
         self._ask(self._request)
         return self._due_us
 
     def drop(self, peer: PeerId) -> None:
-        """Ask again at once if the link to the source has changed."""
+        """Ask again at once if the link to the source has gone down: its answer is lost."""
         if self._request is not None and self._request.source == peer:
             self._request, self._due_us = None, 0
 
     def _sources(self) -> list[PeerId]:
-        """Return the linked peers to pull from. Peers in a later epoch are preferred, and a voter uses no others."""
+        """Return the linked peers to pull from. A learner whose operator has named a source uses no other.
+
+        Peers in a later epoch are preferred, since they have this one to its end. A voter (it has a `lane`) uses no
+        others: until then its protocol brings the commands. Next come the voters, which execute before any learner.
+        """
         peers, epoch = self._peers, self._epoch_log.current
         if epoch.lane is None and peers.source is not None:
             return [peers.source] if peers.source in peers.linked else []
@@ -149,7 +161,7 @@ class PullClient:
         self._requests += 1
         staged.resume(self._epoch_log.executor.executed())
         watermark, beyond = staged.executed()
-        named = sorted(beyond)[: self._limits.beyond_ids]
+        named = sorted(beyond)[: self._limits.beyond_ids]  # it must fit a message; others come again, and are skipped
         return Pull(
             incarnation=self._incarnation,
             request=self._requests,
@@ -178,6 +190,7 @@ class PullClient:
         if message.incarnation != self._incarnation:
             return None
         if isinstance(message, Compacted):
+            # `offering` makes this replica fetch the peer's snapshot. The pause keeps it from asking in a tight loop.
             self._leave(peer)
             self._due_us = self._out.now.mono_us + POLL_US
             self._checkpoints.offering.add(peer)
@@ -210,18 +223,20 @@ class PullClient:
         now_us, source, asked = self._out.now.mono_us, request.source, request.asked
         self._request, self._due_us, self._retry_us = None, 0, RETRY_US
         self._through[source], self.behind = answer.through, answer.behind
+        # The wait at the source says nothing about the link. Beyond it, over two round trips mean a queue on the link.
         answered_us = min(now_us, asked.mono_us + answer.held_us)
         if now_us - answered_us > 2 * (self._rtt_us(source) + SLACK_US):
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
-        elif answer.behind:
+        elif answer.behind:  # only an answer that left SCCs behind shows that the window is too small
             self._window = min(2 * self._window, self._limits.pull_window_bytes)
         if not answer.behind:
             self.current_us = answered_us
         if segment.sccs or answer.behind:
             self._progress_us = now_us
-            self._checkpoints.offering.clear()
+            self._checkpoints.offering.clear()  # this source has the log, so no snapshot is needed
         elif now_us - self._progress_us >= IDLE_US:
             self._leave(source)
+        # The source measured the age after the request left. Counted from the request, the state never seems too new.
         age_us = 1_000 * answer.age_ms
         since = Now(asked.mono_us - age_us, asked.wall_us - age_us) if age_us >= 0 else None
         return Arrival(configuration, segment, since)

@@ -7,7 +7,8 @@ Only durable SCCs are sent. Say that this replica sent x as its SCC 7, lost that
 7 and x as 8. The requester would ask for all after 7, and never get y.
 
 `Engine` passes in each request, and calls `step` in every turn while one is held. A requester that needs compacted SCCs
-gets `Compacted`, and fetches a snapshot instead.
+gets `Compacted`, and fetches a snapshot instead. A request's *window* is the number of bytes that it may be sent. A
+*pin* keeps a snapshot, or the log after a checkpoint, on this disk for a peer until it expires.
 """
 
 from __future__ import annotations
@@ -41,11 +42,12 @@ from epaxos.protocols.interface import NEVER, Note
 from epaxos.storage.damage import SpoiledRecord
 
 HOLD_US: Final = 200_000
-"""The time that a Pull waits for a new SCC before it gets an empty answer."""
+"""The time that a Pull waits for a new SCC, which then leaves at once. An empty answer shows that the source lives."""
 CURRENT_PIN_US: Final = 2_000_000
-"""The time for which the log is retained for a requester that has all of it."""
+"""The time for which the log is retained for a requester that has all of it. It asks again much sooner, and should not
+hold back compaction if it dies. One that is behind gets the longer `PIN_US`, or it might need a snapshot next."""
 SCANNED: Final = 4
-"""An answer looks at this many times `limits.pull_sccs`. Skipping an SCC costs less than sending it."""
+"""An answer looks at this many times `limits.pull_sccs`, which bounds its turn. Skipping costs less than sending."""
 ID_BYTES: Final = 32
 """An upper bound on the size of an id and its framing in an answer."""
 ANCHORS_MAX: Final = 256
@@ -112,7 +114,10 @@ class PullServer:
         """The number of SCCs at which to call `anchor`."""
 
     def anchor(self) -> None:
-        """Record which ids have executed by now. For a requester that has them all, the search can start here."""
+        """Record an *anchor*: the ids that have executed by now. For a requester with them all, the search starts here.
+
+        Replicas number their SCCs differently. Without anchors, a new requester costs a scan from its last checkpoint.
+        """
         scc = self._applier.sccs
         self.anchor_at = scc + self._limits.anchor_sccs
         self._anchors.append((self._epoch_log.current.number, scc, self._epoch_log.executor.executed()))
@@ -126,13 +131,16 @@ class PullServer:
         self.drop(peer)
         epoch_log = self._epoch_log
         if epoch_log.current is UNKNOWN or pull.epoch > epoch_log.current.number:
-            return
-        self._freshness.used(self._out.now)
+            return  # this replica has nothing of that epoch, and the requester turns to another after the silence
+        self._freshness.used(self._out.now)  # the answer has the age of the state, which is measured only on demand
+        # A snapshot that is pinned in vain keeps this replica from writing a newer one, which the peer may wait for.
         self._checkpoints.retention.snapshot_pins.release(peer, pull.checkpoint)
         if pull.incarnation > self._incarnations.setdefault(peer, pull.incarnation):  # no transfer survives a restart
             self._incarnations[peer] = pull.incarnation
             self._checkpoints.retention.snapshot_pins.release(peer, NEVER)
         epoch = next((each for each in epoch_log.epochs if each.number == pull.epoch), None)
+        # An epoch that is not found is compacted. A new learner (no `executed`) starts with a snapshot, if a majority
+        # has reported the hash of one (`agreed`), and so need not replay the whole log.
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
             return
@@ -168,6 +176,7 @@ class PullServer:
     def step(self) -> int:
         """Answer the requests that need not wait. Return the latest time for the next call."""
         for peer, held in list(self.held.items()):
+            # A new learner does not wait: even an empty answer brings it the configuration.
             is_due = held.since_us + HOLD_US <= self._out.now.mono_us or not held.pull.executed
             if held.after < self._applier.executed.gone.sccs:
                 self._refuse(peer, self.held.pop(peer).pull)
@@ -212,7 +221,11 @@ class PullServer:
         self._send(peer, pull, whole, data)
 
     def _missing(self, held: _Held) -> tuple[int, list[Scc]]:
-        """Return the last SCC that was looked at, and those up to it that the requester lacks."""
+        """Return the last SCC that was looked at, and those up to it that the requester lacks.
+
+        An answer ends with the requester's epoch, since each epoch numbers its ids anew. The first SCC is taken even if
+        it exceeds the window: otherwise the requester would never get past it.
+        """
         through, room_bytes = held.after, min(held.pull.window, self._limits.pull_window_bytes) - 2 * ID_BYTES
         sccs: list[Scc] = []
         for number, ids in islice(self._sccs(held.after), SCANNED * self._sccs_max):
@@ -248,6 +261,7 @@ class PullServer:
             yield from enumerate(sccs, first)
 
     def _scc(self, number: int, ids: SccIds) -> Scc:
+        """Return an SCC. A checkpoint brings the protocol's data, which a voter needs beside that snapshot."""
         payloads = [self._applier.executed.payload(number, id_) for id_ in ids]
         positions = self._checkpoints.positions
         at = bisect_left(positions, number, key=lambda position: position.sccs)

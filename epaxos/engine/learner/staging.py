@@ -28,7 +28,10 @@ _PLACE: Final = struct.Struct(">QII")
 def staged_records(
     segment: LogSegment, sequence: int, series: int = 0, limits: InternalLimits = INTERNAL_LIMITS
 ) -> Records:
-    """Return the records of a segment. `sequence` rises from each segment of a series to the next."""
+    """Return the records of a segment. `sequence` rises from each segment of a series to the next.
+
+    The last segment brings a record that names its series. From that, a restart knows that the series is complete.
+    """
     prefix, data = epoch_key(STAGED, segment.epoch), segment.encode()
     records: Records = {
         prefix + _PLACE.pack(series, sequence, chunk): data[at : at + limits.staged_bytes]
@@ -67,7 +70,8 @@ class Staged:
         for scc in segment.sccs:
             self.ids.restore(scc.ids)
             if scc.base is not None:
-                self.ids.resume(scc.base.executed)  # as in `ProtocolRunner.follow`
+                # A checkpoint covers all ids below it. Sources differ in where they execute NOPs, so some never arrive.
+                self.ids.resume(scc.base.executed)
 
     def is_complete(self) -> bool:
         """True if the disk has all segments up to the Stop."""
@@ -76,7 +80,10 @@ class Staged:
         return bool(self._next)
 
     def take(self) -> tuple[LogSegment, Records]:
-        """Return the next segment of a complete series, and its deletion, to be written with its applied record."""
+        """Return the next segment of a complete series, and its deletion.
+
+        The deletion must share a write with the segment's applied record, or a crash between them could lose it.
+        """
         for chunks in self._segments(self._next):
             self._next = max(chunks) + b"\0"
             return LogSegment.decode(b"".join(chunks.values())), dict.fromkeys(chunks)

@@ -51,7 +51,8 @@ class Agreement:
         """Store how this replica's hashes compare with the voters'. Only a majority or a reset ends a dispute.
 
         Say that A and B have reported different hashes, and A restarts. Until B announces again, A knows of no other
-        hash. That must not make its snapshot count as undisputed.
+        hash. That must not make its snapshot count as undisputed. `is_withdrawal` says that a voter's state was reset:
+        its hashes are void, so a dispute that rested on them ends.
         """
         for manifest in self._snapshots.manifests:
             check = self._snapshots.check_of(manifest)
@@ -94,6 +95,9 @@ class Agreement:
         Only the voters of its own epoch count. Say that A, B and C were the voters, and D and E have joined since.
         Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. A voter that
         installs the snapshot may go on to vote there, without its votes on the instances in it (S58).
+
+        A disputed snapshot needs all of those voters. One that was down must compute the state from the log, and so
+        break the tie. If it copied the damaged state instead, that would have a majority.
         """
         if self._epoch_log.is_present(manifest.positions[-1]):
             return manifest.number <= self.copies.common()
@@ -110,6 +114,7 @@ class Agreement:
         votes in the very write that gives it the state, and so every recovery still meets a replica with the state
         (S58). A disputed snapshot is not handed out so: if it is the damaged one, the copy would give it a majority.
         """
+        # Only a voter of the snapshot's own epoch adds to its majority. A lane is a position among the present voters.
         manifest, lane = self._snapshots.manifest, self._peers.lanes.get(peer)
         if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
             return self.confirmed()

@@ -34,7 +34,7 @@ class BackupRange(NamedTuple):
     is_disputed: bool
     """True if another voter has reported a different state for that snapshot, and no majority has decided."""
     last_scc: int
-    """The number of the SCC with which the backup ends."""
+    """The number of the SCC, a group of commands that execute together, with which the backup ends."""
     cursor: int
     """The cursor of that SCC. The log can be read once `Turn.delivered` has reached it."""
     size_bytes: int
@@ -113,7 +113,7 @@ class Backups:
         item.pinned(content)
 
     def pin(self, item: Pin) -> None:
-        """Begin or renew the pins of a backup."""
+        """Begin or renew the pins of a backup. They expire otherwise, so a dead backup cannot hold back compaction."""
         self._checkpoints.retention.snapshot_pins.hold(item.owner, item.checkpoint, self._now_us())
         self._checkpoints.retention.log_pins.hold(item.owner, item.checkpoint, self._now_us())
 
@@ -146,6 +146,7 @@ class Backups:
         """
         checkpoints = self._checkpoints
         snapshot_manifest = checkpoints.agreement.confirmed()
+        # A snapshot that a majority has (a confirmed one) is preferred, but the backup needs all of the log after it.
         if snapshot_manifest is None or snapshot_manifest.number < checkpoints.retention.compacted:
             snapshot_manifest = checkpoints.snapshots.manifest
         if (

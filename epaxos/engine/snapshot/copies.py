@@ -33,7 +33,10 @@ def version_of(held: Kept) -> int:
 
 
 class SnapshotCopies:
-    """The snapshots that the voters of one epoch have announced, by lane. A learner is `None`, and has no vote."""
+    """The snapshots that the voters of one epoch have announced, by *lane*: a voter's position among them.
+
+    A learner is `None`. It compares its hash with the voters', but adds to no majority.
+    """
 
     def __init__(self, me: ReplicaId | None, n: int) -> None:
         self._me = me
@@ -112,7 +115,10 @@ class SnapshotCopies:
         return max(self._votes(number)[1], default=0) >= self._majority
 
     def is_disputed(self) -> bool:
-        """True if the latest comparison found a difference, and no majority for this replica's state."""
+        """True if the latest comparison found a difference, and no majority for this replica's state.
+
+        A checkpoint with only this replica's hash is skipped. Otherwise each new snapshot would end a dispute.
+        """
         for number in sorted(self._digests, reverse=True):
             same, others = self._votes(number)
             if same > 1 or others:

@@ -25,7 +25,7 @@ from epaxos.protocols.arrivals import Arrivals
 from epaxos.protocols.interface import NEVER
 
 PARTS_MIN: Final = 4
-"""The smallest window: the number of parts that may be requested and unanswered."""
+"""The smallest *window*: the number of parts that may be requested and unanswered. A transfer starts with it."""
 PARTS_MAX: Final = 256
 """The largest window, in parts. Its 15 MB fill a link of 1.2 Gbit/s and 100 ms."""
 UNSYNCED_BYTES: Final = 4 << 20
@@ -35,12 +35,14 @@ SLACK_US: Final = 50_000
 POLL_US: Final = 1_000_000
 """The time between two requests for an offer."""
 RETRY_US: Final = 2_000_000
-"""A request is repeated after this time without a part, or twice the last latency, up to `RETRY_US_MAX`."""
+"""A request is repeated after this time without a part, or after twice the last latency, since a slow link is no loss.
+`RETRY_US_MAX` bounds that, so that one very late part does not put off the next retry."""
 RETRY_US_MAX: Final = 8_000_000
 REORDER_US: Final = 500_000
-"""A part is lost if one arrives that was requested this much later."""
+"""A part is lost if one arrives that was requested this much later. A shorter gap may be mere reordering."""
 LOYALTY_US_MAX: Final = 30_000_000
-"""Other offers are declined for as long as the transfer has taken, and at most this long."""
+"""While the source is silent, other offers are declined for as long as the transfer has taken: a change would waste
+that much work. The source may be dead, so this bounds the wait."""
 
 Requests = list[tuple[PeerId, Fetch]]
 
@@ -48,7 +50,8 @@ Requests = list[tuple[PeerId, Fetch]]
 class Transfer:
     """The transfer of one snapshot from one source: which parts are requested, lost and received.
 
-    Part 0 is the offer. The parts of the state follow, and then those of the source's `Protocol.memory`.
+    Part 0 is the offer. The parts of the state follow, and then those of the source's `Protocol.memory`: what its
+    protocol knows of the commands that the snapshot replaces.
     """
 
     def __init__(self, manifest: SnapshotManifest, offer: Part, now_us: int) -> None:
@@ -99,7 +102,12 @@ class Transfer:
             self._repeated.add(lost)
 
     def requests(self, now_us: int) -> list[Fetch]:
-        """Return the requests that fill the window, lost parts first."""
+        """Return the requests that fill the window, lost parts first.
+
+        The window is the number of parts that arrived in the last two round trips, plus a few. So it grows until the
+        link is full, and votes on that link then queue for about that period. The shortest round trip counts: a later
+        one includes the queue, and would let the window and the queue grow each other.
+        """
         window = min(PARTS_MAX, PARTS_MIN + self._arrivals.since(now_us - 2 * self._round_trip_us - SLACK_US))
         found = []
         while len(self._in_flight) < window and (self._lost or self._next < self._offer.parts):
@@ -115,7 +123,7 @@ class Transfer:
         """Repeat the latest request.
 
         Say that parts 5 to 9 are overdue. They may only be queued on a slow link, and five copies would make that
-        worse. Links keep order, so once the repeated part 9 arrives, those of 5 to 8 that are still missing are lost.
+        worse. The repeated part 9 queues behind them, so once it arrives, those that are still missing are lost.
         """
         part = next(reversed(self._in_flight))
         self._in_flight[part] = now_us
@@ -138,7 +146,11 @@ class Transfer:
         return f"{self.size_bytes / 1e6:.1f} of {self.manifest.size_bytes / 1e6:.1f} MB"
 
     def memory(self) -> bytes | None:
-        """Return the source's `Protocol.memory`, or None if the complete transfer fails its checksums."""
+        """Return the source's `Protocol.memory`, or None if the complete transfer fails its checksums.
+
+        The manifest's checksum covers the state, and the *seal* covers the offer and the memory. A snapshot from below
+        cluster version 3 has neither.
+        """
         data = b"".join(self._memory[part] for part in sorted(self._memory))
         if self.manifest.checksum is None:
             return data
@@ -165,7 +177,10 @@ class SnapshotFetcher(Sleeper):
         """The time of the first competing offer since the last part arrived, or NEVER."""
 
     def ask(self, now_us: int, peers: Sequence[PeerId]) -> Requests:
-        """Begin to fetch, or repeat what is unanswered. `peers` may have a snapshot."""
+        """Begin to fetch, or repeat what is unanswered. `peers` may have a snapshot.
+
+        The next peer is asked for an offer even during a transfer, since the silent source may be dead.
+        """
         if self.source is None:
             self.received_us = now_us
         found: Requests = []
@@ -184,13 +199,15 @@ class SnapshotFetcher(Sleeper):
         return min(max(RETRY_US, 2 * self.transfer.latency_us), RETRY_US_MAX)
 
     def is_stalled(self, now_us: int) -> bool:
-        """True if several requests in a row were not answered."""
+        """True if several requests in a row were not answered. The replica then tries to get the log as well."""
         return now_us - self.received_us >= RETRY_US + self._retry_us()
 
     def accepts(self, peer: PeerId, manifest: SnapshotManifest, now_us: int) -> bool:
         """Consider an offer. Return True if it should replace the transfer, or there is none."""
         if self.transfer is None:
             return True
+        # The source's own offer is no rival: that transfer can resume. The wait counts from the first rival offer, and
+        # not from the last part, since this replica's own network may have been down until then.
         if (peer, manifest) == (self.source, self.transfer.manifest):
             return False
         self._rival_us = min(self._rival_us, now_us)

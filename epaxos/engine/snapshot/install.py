@@ -30,7 +30,10 @@ def manifest_records(manifest: SnapshotManifest, scc: int, logged_bytes: int) ->
 def seed_records(
     configuration: Configuration, manifest: SnapshotManifest | None = None, base: Base | None = None
 ) -> Records:
-    """Return the records of a new learner in that epoch. With a snapshot, its parts must be written as well."""
+    """Return the records of a new learner in that epoch. With a snapshot, its parts must be written as well.
+
+    The `base` has the protocol's data for that snapshot. The learner stores it for a voter that may fetch from it.
+    """
     records = Epoch(configuration, None).record()
     if manifest is not None:
         assert base is not None, "a snapshot comes with its base"

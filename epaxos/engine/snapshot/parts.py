@@ -37,7 +37,7 @@ def plain_parts(chunks: Iterable[bytes]) -> Cut:
 
 
 def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
-    """Pack chunks into parts. A part is complete with `full_bytes`, or at the largest size."""
+    """Pack chunks into parts. A part is complete with `full_bytes`, or once no further piece would fit a message."""
     full_bytes = min(full_bytes, MAX_PART_BYTES - _PIECE.size)
     part, size = [_PACKED], len(_PACKED)
     for chunk in chunks:
@@ -79,7 +79,10 @@ def _pieces(part: bytes) -> Iterator[tuple[bool, bytes]]:
 
 
 def checksum(index: int, part: bytes) -> int:
-    """Return the hash of a part at its position. A snapshot's is the XOR of these, so parts may arrive in any order."""
+    """Return the hash of a part at its position. A snapshot's is the XOR of these, so parts may arrive in any order.
+
+    Without the position, swapped parts would pass, and two equal parts would cancel out.
+    """
     found = hashlib.sha256(index.to_bytes(8, "big"))
     found.update(part)
     return int.from_bytes(found.digest()[:8], "big")

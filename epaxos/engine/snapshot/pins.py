@@ -32,13 +32,13 @@ class Pins:
         self._held[peer] = number, now_us + lasts_us
 
     def advance(self, peer: PeerId, number: int) -> None:
-        """Move the pin of `peer` forward to a checkpoint, if it has one."""
+        """Move the pin of `peer`, if it has one, forward to a checkpoint that it has reached. That is no renewal."""
         if peer in self._held:
             held, until_us = self._held[peer]
             self._held[peer] = max(held, number), until_us
 
     def release(self, peer: PeerId, number: int) -> None:
-        """End the pin of `peer` if it is for this checkpoint or an earlier one."""
+        """End the pin of `peer` if it is for this checkpoint or an earlier one. A later one is still in use."""
         if peer in self._held and self._held[peer][0] <= number:
             del self._held[peer]
 

@@ -9,8 +9,8 @@ So a repair takes the usual steps of `checkpoints.py`, only sooner. It waives th
 and peers. A record that no checkpoint replaces, such as a term, stays reported until it is written again.
 
 VA is down, and IR lacks the batch whose record is damaged at CA. IR cannot reach the checkpoint, so CA's new snapshot
-never gets a majority. After `STRANDED_US`, CA announces that part of its log as deleted, and offers IR the snapshot
-which IR's own copy confirms (`Agreement.confirmed_with`, DR5).
+never gets a majority: the repair is *stranded*. After `STRANDED_US`, CA announces that part of its log as deleted, so
+that IR fetches a snapshot. CA offers the new one, which has a majority with IR's copy (DR5).
 
 The shell passes in `Damaged` for whatever a scrub or any other read has met, and `Scrubbed` after each scrub.
 """
@@ -40,11 +40,13 @@ from epaxos.storage.damage import is_spoiled
 STEP_US: Final = 250_000
 """The time between two steps while a record is damaged."""
 AGAIN_US: Final = 5_000_000
-"""The time after which a repair proposes its checkpoint or its Barrier again. It doubles, up to `AGAIN_US_MAX`."""
+"""The time after which a repair proposes its checkpoint or its Barrier again. It doubles, up to `AGAIN_US_MAX`, so that
+a repair that cannot end does not keep all replicas writing snapshots."""
 AGAIN_US_MAX: Final = 600_000_000
 STRANDED_US: Final = 2_000_000
-"""The age of a repair from which on peers are sent to its snapshot. Small: a peer that lags a little restarts for a
-snapshot that it was about to write itself. Large: with a replica down, another waits as long to serve again."""
+"""The age of a repair from which on peers are sent to its snapshot. If it were shorter, a peer that lags a little would
+fetch a snapshot that it was about to write itself. But with a replica down, a peer that needs the damaged record
+waits this long to serve again."""
 KEYS_MAX: Final = 1024
 """The most damaged records that are repaired at one time. The next scrub finds those that this repair leaves."""
 
@@ -70,7 +72,8 @@ class Repair(Sleeper):
         """The number of damaged records that this incarnation has made unnecessary."""
         self.wake_us = NEVER
         self._garbage: set[bytes] = set()
-        """The keys of repaired records. They stay on the disk until compaction has deleted them."""
+        """The keys of repaired records. Until compaction has deleted them, a scrub may find them again, which must not
+        begin another repair."""
         self._ask_us = 0
         self._again_us = AGAIN_US
         self._stranded_us = NEVER
@@ -105,12 +108,13 @@ class Repair(Sleeper):
         """Move the repairs on, at `wake_us`. Return a Barrier to submit, if a compaction waits to be stored.
 
         A compaction is written with the next applied record. In an idle cluster there would be none, and a restart
-        would read the damaged record again.
+        would read the damaged record again. The Barrier is a command without effect, which brings such a record.
         """
         checkpoints = self._checkpoints
         covering = {key: self._first_covering(key) for key in self.pending}
         checkpoints.retention.compact_to = max(filter(None, covering.values()), default=0)
-        self._transfer.tidy(now_us)
+        self._transfer.tidy(now_us)  # this compacts; an idle replica would not do so by itself
+        # A repair ends once its compaction is durable, or once the record has been written again or deleted.
         for key, scc in list(self.pending.items()):
             if scc == NEVER and self._is_garbage(key):
                 self.pending[key] = self._applier.sccs + 1
@@ -138,6 +142,7 @@ class Repair(Sleeper):
         waiting = [key for key, scc in self.pending.items() if scc == NEVER and now_us >= self._stranded_us]
         newest = 0 if checkpoints.snapshots.manifest is None else checkpoints.snapshots.manifest.number
         checkpoints.unreadable = max((each for key in waiting if 0 < (each := covering[key] or 0) <= newest), default=0)
+        # A damaged part of the older snapshot strands a peer too: it cannot fetch that one, so it needs the newer.
         is_replaced = any((snapshot_of(key) or NEVER) < newest for key in waiting)
         checkpoints.is_stranded = is_replaced or checkpoints.unreadable > 0
         if checkpoints.unserved != before:
@@ -158,7 +163,7 @@ class Repair(Sleeper):
 
     @property
     def _can_propose(self) -> bool:
-        """True at a voter that has its state, and is not writing a snapshot already."""
+        """True at a voter that has its state and is not writing a snapshot. Otherwise a checkpoint gets none here."""
         checkpoints = self._checkpoints
         return self._epoch_log.current.votes and not (checkpoints.needs_snapshot or checkpoints.snapshots.is_writing)
 
@@ -194,7 +199,8 @@ class Repair(Sleeper):
         if key[:1] in (APPLIED, RESULTS) and key != CUT:
             return lambda position: int.from_bytes(key[1:], "big") <= position.sccs
         if (scc := pulled_scc(key)) is not None:
-            return lambda position: scc < position.sccs  # a snapshot needs the base in its own SCC
+            # The records pulled with the checkpoint itself stay: they have the protocol's data for its snapshot.
+            return lambda position: scc < position.sccs
         number, rest = split_key(key)
         epoch = next((each for each in epoch_log.epochs if each.number == number and each.lane is not None), None)
         id_ = None if epoch is None else spec_of(epoch.configuration.protocol).view().place(rest)

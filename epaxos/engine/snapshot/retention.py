@@ -127,7 +127,8 @@ class Retention:
         peer.
         """
         pins.expire(now_us)
-        if pressure(free_space, 2 * self._limits.reserve_bytes) is Pressure.FULL:  # before writes are refused
+        # Writes are refused at one reserve of free space. Pins end at two, so that compaction frees space in time.
+        if pressure(free_space, 2 * self._limits.reserve_bytes) is Pressure.FULL:
             return []
         most_bytes = self._limits.away_bytes + max(PINNED_BYTES, 2 * self._snapshots.size_bytes)
         logged_at = {0: 0} | {position.number: position.logged_bytes for position in self._positions}
@@ -139,7 +140,11 @@ class Retention:
         ]
 
     def _compactable(self, collectable: list[CheckpointPosition], upto: int) -> CheckpointPosition | None:
-        """Return the newest checkpoint of these, up to number `upto`, whose records the limits do not retain."""
+        """Return the newest checkpoint of these, up to number `upto`, whose records the limits do not retain.
+
+        Consumers get `log_bytes` of log. While a voter lacks a checkpoint's snapshot, `away_bytes` stay if that is
+        more, so that a short absence does not cost it a fetch of the whole state.
+        """
         logged_bytes, everywhere, found = self._applier.logged_bytes, min(self._agreement.copies.numbers), None
         oldest = self._positions.number - POSITIONS_MAX
         for position in collectable:

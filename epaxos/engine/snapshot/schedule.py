@@ -30,9 +30,11 @@ LARGE_BYTES: Final = 512
 LARGE_SNAPSHOTS: Final = 8
 """With large commands, the log may grow to this many times the snapshot's size between two checkpoints."""
 LARGE_INTERVAL_BYTES: Final = 1 << 27
-"""The bound on that longer interval. Neither applies if `limits.checkpoint_bytes` is below its default."""
+"""The bound on that longer interval, and so on the replay. An operator who lowers `limits.checkpoint_bytes` below its
+default asks for a short log, and gets no longer interval."""
 STALE_SHARE: Final = 8
-"""A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`."""
+"""A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`. Writing one
+is then faster than sending and executing that log."""
 OLDEST_US: Final = 3_600_000_000
 """A checkpoint follows this long after a command of the key-value machine, however little the log has grown."""
 SOON_US: Final = 2_000_000
@@ -109,8 +111,11 @@ class Schedule(Sleeper):
             return False
         interval = self._interval_bytes()
         due_bytes = since_bytes + interval
-        if not self._proposed_bytes:  # otherwise that one became a NOP, or is still under way
+        # An own proposal that has not executed was lost, or is under way. It is repeated after a whole interval, and
+        # this replica has already waited for its turn.
+        if not self._proposed_bytes:
             due_bytes += self._rank * interval // RANKS
+        # A replica that lags is about to execute a peer's checkpoint. Its own would be a needless second one.
         if not self.is_wanted and (self._applier.logged_bytes < due_bytes or self._lags()):
             return False
         self.is_wanted = False
@@ -132,7 +137,8 @@ class Schedule(Sleeper):
 
         Say that a million keys expire. That adds little to the log, so by its growth alone the snapshot would keep
         them on the disk for ever. Each such checkpoint halves the number to compare with, so keys that come and go
-        cause only a few.
+        cause only a few. A snapshot below `checkpoint_bytes` frees too little to be worth one, and a checkpoint that is
+        already proposed does the same work.
         """
         keys = self._applier.count_keys()
         if keys is None:
@@ -161,7 +167,10 @@ class Schedule(Sleeper):
         return interval_bytes(self._limits.checkpoint_bytes, manifest.size_bytes, are_large=are_large)
 
     def refresh(self, manifest: SnapshotManifest) -> bool:
-        """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected."""
+        """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected.
+
+        While a snapshot is being written, or two exist (`is_busy`), a checkpoint might get none, so none is wanted.
+        """
         after_bytes = self._applier.logged_bytes - manifest.positions[-1].logged_bytes
         if after_bytes <= max(self._limits.checkpoint_bytes, manifest.size_bytes // STALE_SHARE):
             return False

@@ -18,15 +18,15 @@ STEP_US: Final = 4_000
 IDLE_US: Final = 50_000
 """A replica is idle after this time without a command."""
 IDLE_STEPS: Final = 16
-"""The number of steps that one turn takes at disk speed."""
+"""The number of steps that one turn takes at disk speed. A command that arrives meanwhile waits for that turn."""
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
 UNTHROTTLED_FACTOR: Final = 4
-"""The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot."""
+"""The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot. Slower commands are the price."""
 LEAD: Final = 2
 """Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
 TURN_BYTES_MAX: Final = 8 << 20
-"""The most bytes that one turn writes to keep up with `LEAD`."""
+"""The most bytes that one turn writes to keep up with `LEAD`. A very large command must not stall the replica."""
 
 
 class Pace(Sleeper):
@@ -67,7 +67,8 @@ class Pace(Sleeper):
         elif self.wake_us == NEVER or self.wake_us <= now_us:
             size_bytes = self._step_bytes * (IDLE_STEPS if self.is_fast else 1)
             self.wake_us = now_us + (1 if self.is_fast else STEP_US)
-        # A debt is paid in proportion to the work of the turn, so a small command never waits for a large step.
+        # `_owed_bytes` are written even while steps wait, or the log would outrun the snapshot. A turn pays at most
+        # twice what it has added: the debt shrinks, and a small command never waits for a large step.
         size_bytes = max(size_bytes, min(self._owed_bytes, 2 * LEAD * grown_bytes))
         return min(size_bytes, max(self._step_bytes, TURN_BYTES_MAX))
 
