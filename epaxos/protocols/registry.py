@@ -39,13 +39,13 @@ class ProtocolSpec(NamedTuple):
     seeds: Mapping[int, int]
     """Maps a cluster size to its share of the simulator's seeds. Without any, the protocol runs only if it is named."""
     contended: str = ""
-    """If conflicts cost time: the name of a function from the round trips to (core, each site's hot-key latency)."""
+    """If conflicts cost time: the name of a function from round trips to (fixed quorum, hot-key latencies)."""
     since: int = 1
     """The cluster version of its first release. Replicas that run it all know its messages, at any cluster version."""
     is_flexible: bool = False
     """True if its options are `quorums.commit_options`."""
     core: str = ""
-    """If its options name a fixed quorum: the name of a function from the options to its bitmap."""
+    """If its options name a *fixed quorum*, the majority that decides hot keys: the function that reads its bitmap."""
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""

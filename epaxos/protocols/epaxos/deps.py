@@ -6,6 +6,7 @@ every instance up to it (D1). More dependencies than needed only delay a command
 commands could each lack the other, and replicas would run them in different orders.
 
 A *lane* is the sequence of slots that one replica coordinates, and an instance is *registered* once it is in the index.
+`initDep` is the dependencies that its coordinator proposes. A recovery may decide a *NOP* in place of the command.
 
 **No command is ordered through another** (D5). Say that w, x and z write one key, in that order, and x depends on w. It
 is not enough that z names x: x may become a NOP, which has no dependencies, and replicas could then run w and z in
@@ -91,7 +92,10 @@ class PyConflictIndex:
         self._add(id_, batch)
 
     def conflicts(self, batch: Batch, skip_lane: ReplicaId = NO_LANE) -> Vector:
-        """Return the conflicts of `batch` without registering it. The entry of `skip_lane` is 0."""
+        """Return the conflicts of `batch` without registering it. The entry of `skip_lane` is 0.
+
+        So is an entry up to the low watermark: those ids are garbage-collected, even if `tidy` has not reached them.
+        """
         columns = [[0] * self._n, self._whole[0]]
         for hash_, _, _, _, flags in walk(batch.data, HEADER.size):
             slots = self._all if flags & WHOLE else self._slots(hash_) or self._whole
@@ -107,10 +111,11 @@ class PyConflictIndex:
     def garbage_collect(self, low_watermark: Vector) -> None:
         """Answer from now on as if no id up to `low_watermark` were registered, now or later.
 
-        The watermark never falls.
+        The watermark never falls, since the keys below it may be gone.
 
-        This takes no time. Keys without other ids leave memory later, a few with each registration. Raises ValueError
-        for a vector of another shape.
+        To visit all keys now would stall every command. So keys without other ids leave memory later, a few with each
+        registration, and a new pass begins only once the last has ended. Raises ValueError for a vector of another
+        shape.
         """
         self._check_vector(low_watermark)
         self._low_watermark = join(self._low_watermark, low_watermark)

@@ -1,8 +1,16 @@
 """The choice of the fixed quorum: the majority whose equal acknowledgements decide a contended batch.
 
-The connected voter of the lowest lane collects all round trips, and asks for a new epoch if another fixed quorum is
-better. `protocol` calls `Chooser` at each tick. Wrong measurements cost time, never safety: any majority has a quorum
-member in the quorum of every recovery, which so learns what the fixed quorum may have decided.
+A batch is *contended* if other sites use its keys at the same time. It is then *scheduled*: all replicas order it at
+one agreed time, and it waits for the farthest member of the fixed quorum. The other batches of an *outside replica*,
+which is no member, need the agreement of f members, where f is the number of crashes that the cluster survives (K5). So
+a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
+
+One replica chooses, so that requests do not compete: the connected voter with the lowest number (*lane*). It collects
+all round trips in a *survey*, and asks for a new epoch if another fixed quorum is better. That delays all commands, so
+the thresholds and waits below keep a small or brief gain from causing it. `protocol` calls `Chooser` at each tick.
+
+Wrong measurements cost time, never safety: any majority has a quorum member in the quorum of every recovery, which so
+learns what the fixed quorum may have decided.
 
 An *epoch* is a period with one configuration, and only its end changes the fixed quorum (K0). Suppose that one epoch
 had two: A and B for the batch x, and B and C for the conflicting y. A answers x first, C answers y first, and B
@@ -42,10 +50,10 @@ FREE_US: Final = 1_000
 HARM_US: Final = 5_000
 """The most latency that the present fixed quorum may add to those batches.
 
-Beyond it the fixed quorum counts as harmful.
+Beyond it the fixed quorum counts as harmful. It is above `FREE_US`, so that jitter does not undo a fresh choice.
 """
 BROKEN_US: Final = 30_000_000
-"""The time for which a fixed quorum must be harmful or incomplete before it is replaced."""
+"""The time for which a fixed quorum must be harmful or incomplete before it is replaced. Brief faults end sooner."""
 BETTER_US: Final = 60_000_000
 """The time for which another fixed quorum must be better before it replaces the present one."""
 STEADY_US: Final = 600_000_000
@@ -64,7 +72,7 @@ APART_US: Final = 50_000
 FOUNDING_SINCE: Final = 4
 """The cluster version from which on that is done. A cluster changes no epoch by itself for being half upgraded."""
 FAR_US: Final = 10_000_000
-"""The round trip of a link that neither end has measured."""
+"""The round trip of a link that neither end has measured, or to a replica that is silent. It rules the link out."""
 
 
 class Distances:
@@ -80,7 +88,10 @@ class Distances:
         return max(self._rtt_us[site][each] for each in members(fixed)) if fixed else VOTED_COST * self._fast_us[site]
 
     def free(self, choices: Iterable[int], slack_us: int) -> list[int]:
-        """Return the choices in which each outside replica reaches f of them as soon as its nearest fast quorum."""
+        """Return the choices in which each outside replica reaches f of them as soon as its nearest fast quorum.
+
+        Such a choice is *free*: it adds at most `slack_us` to an uncontended batch, which waits for both.
+        """
         found, f = list(choices), self._sizes.f
         for site, row in self._rtt_us.items():
             reach = sum(1 << peer for peer, us in enumerate(row) if us <= self._fast_us[site] + slack_us)
@@ -100,7 +111,7 @@ class Distances:
 def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], list[float]]:
     """Return the fixed quorum that these replicas would choose, and the time of a contended batch at each.
 
-    For the planner.
+    For the planner. A replica with a near majority schedules nothing, so its batch takes the fast and the slow round.
     """
     sizes, distances = quorums(len(rtt_us)), Distances(len(rtt_us), dict(enumerate(rtt_us)))
     rows = [sorted(row) for row in rtt_us]
@@ -121,7 +132,7 @@ class Chooser:
         self.state = state
         self._contention = contention
         self._is_first = not config.options
-        """True if these voters have never had a fixed quorum. The first one does not wait."""
+        """True if these voters have never had a fixed quorum. The first need not wait: hot keys are slow without it."""
         self._is_new = self._is_first and config.first is None
         """True if the cluster has never changed its epoch either."""
         self._idle: tuple[int, int] | None = None
@@ -138,7 +149,12 @@ class Chooser:
         """The monotonic time since which every survey has asked for another fixed quorum, or None."""
 
     def tick(self) -> None:
-        """Begin a survey if one is due."""
+        """Begin a survey if one is due.
+
+        A period without a survey ends as soon as contention shows, so that hot keys get their fixed quorum quickly.
+        While there is a fixed quorum, surveys go on without contention, since a dead or distant member also slows the
+        outside replicas. A survey that still lacks answers is concluded when its period ends.
+        """
         state, now_us = self.state, self.state.now.mono_us
         if self._began_us is None:
             self._began_us = now_us
@@ -161,7 +177,10 @@ class Chooser:
             self._unhappy_us = None
 
     def _is_founding(self) -> bool:
-        """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command."""
+        """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command.
+
+        All voters must be well, so that the choice sees every site. The own entry is then the only 0 of the row.
+        """
         state, seen = self.state, self._contention.seen
         if not self._is_new or state.now.version < FOUNDING_SINCE:
             return False
@@ -174,7 +193,10 @@ class Chooser:
         return state.now.mono_us - self._idle[0] >= FOUNDING_US
 
     def _row(self) -> Vector:
-        """Return the round trip to each replica, with 0 for one that is unlinked, unmeasured or avoided."""
+        """Return the round trip to each replica, with 0 for one that is unlinked, unmeasured or avoided.
+
+        A peer is *avoided* after it was late to answer a scheduled batch. As a quorum member it would stall hot keys.
+        """
         peers = self.state.peers
         return tuple(us * peers.is_well(peer, self.state.now.mono_us) for peer, us in enumerate(peers.rtt_us))
 
@@ -207,7 +229,13 @@ class Chooser:
             state.effects.append(Reconfigure(options=options_of(wanted)))
 
     def _wanted(self, rows: Mapping[ReplicaId, Vector]) -> tuple[int, int]:
-        """Return the fixed quorum that a survey asks for, and for how long surveys must ask for a change."""
+        """Return the fixed quorum that a survey asks for, and for how long surveys must ask for a change.
+
+        With `hold_us` at 0 nothing is scheduled, so a fixed quorum would only constrain the outside replicas. One that
+        is harmful or has lost a member is replaced even without contention, and by none if no choice is free. A healthy
+        one gives way only under contention, since only contended batches would gain. The wait of `BETTER_US` is part of
+        `STEADY_US`, so it may begin that much earlier.
+        """
         state = self.state
         if not state.hold_us:
             return 0, BROKEN_US
@@ -216,7 +244,7 @@ class Chooser:
             return 0 if a == b else (b in rows and max(rows[a][b], rows[b][a])) or FAR_US
 
         distances = Distances(state.n, {a: [between(a, b) for b in range(state.n)] for a in rows})
-        # one complaint may be the fault of the replica that makes it
+        # A replica is ruled out if two others report 0 for it. A single report may be the fault of its sender.
         eligible = [b for b in sorted(rows) if sum(not row[b] for a, row in rows.items() if a != b) < 2]
         if state.fixed_quorum and not (
             set(members(state.fixed_quorum)) <= set(eligible) and distances.free([state.fixed_quorum], HARM_US)

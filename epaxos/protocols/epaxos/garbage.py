@@ -5,7 +5,10 @@
 A *checkpoint* is a command that conflicts with every other, and after which each replica takes a snapshot. Its *low
 watermark* has one slot for each lane, and all instances up to it have executed wherever the checkpoint has. An id is
 *collected* once it has left the conflict index (`deps`), and *compacted* once its records may be deleted. `initDep` is
-the dependencies that a coordinator proposes. docs/reference/rules.md lists ids such as D3.
+the dependencies that a coordinator proposes. A *lane* is the sequence of slots that one replica coordinates, and an
+*incarnation* is one run of a replica. A recovery sends *Validate* to ask which conflicting instances speak against the
+value that it means to keep. If one does, it decides a *NOP*, which drops the command. docs/reference/rules.md lists ids
+such as D3.
 
 No id may ever leave a replica's acknowledgements of PreAccept (D3). Say that A and B have dropped the old write y from
 their indexes, and decide a conflicting x without naming y. A replies to its client and dies. C still knows y, and
@@ -112,7 +115,7 @@ class GarbageCollector:
 
         To delete all at once would make one long write, and every command would wait for it.
         """
-        self.state.unregistered.tidy(PACE * executed)  # it gets few registrations, which would do that
+        self.state.unregistered.tidy(PACE * executed)  # registrations tidy an index, and this one gets too few
         if tuple(self._erased) == self.state.compacted:
             return
         room = PACE * executed
@@ -162,7 +165,8 @@ class GarbageCollector:
         state.collected = state.compacted = self._saved = low_watermark
         for id_, data, dep in cbor2.loads(memory):
             place = InstanceId(*id_)
-            # what this replica has registered stays, also of an id that became a NOP (D3)
+            # An existing record is updated, not replaced. What this replica has registered must stay in its
+            # acknowledgements, even if the id became a NOP (D3).
             instance = state.live.get(place) or state.load(place) or Instance(place)
             instance.phase, instance.nop, instance.dep = Phase.COM, data is None, tuple(dep)
             if data is not None:

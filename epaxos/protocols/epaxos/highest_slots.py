@@ -29,7 +29,8 @@ from epaxos.protocols.interface import NOTHING, Serve
 OPEN_MAX: Final = 16
 """The most probes that may be unanswered. A further one replaces the oldest.
 
-Small: if this many follow within a round trip, none is answered. Large: only costs memory.
+Without a limit, probes would pile up while no majority answers. If this many followed within a round trip, each would
+be replaced before its answers came.
 """
 
 
@@ -48,7 +49,7 @@ class Freshness:
         return clone
 
     def ask(self, name: BatchNumber) -> None:
-        """Ask all replicas for the highest slots that they know. The probe gets a `Serve` after a slow quorum."""
+        """Ask all replicas for the highest slots that they know. A majority's answers go to the engine as `Serve`."""
         if len(self._open) == OPEN_MAX:
             del self._open[next(iter(self._open))]
         self._open[name] = {}
@@ -68,9 +69,13 @@ class Freshness:
         self.state.send((peer,), answer)
 
     def on_highest_slots_ok(self, peer: ReplicaId, message: HighestSlotsOK) -> None:
-        """Count an answer. An answer to an earlier incarnation is ignored, since it predates this one's probes.
+        """Count an answer. One from before a restart is ignored, since it may lack writes that were acknowledged since.
 
-        The origin in the name of a probe is a member id, which differs from the lane after a change of members.
+        So a probe is matched by its number and its *incarnation*, the run of the replica that sent it. The origin in
+        its name is not compared: that is a member id, which differs from the lane after a change of members.
+
+        `echo` sends the same question with the incarnation `PROBE`, to learn that a link has drained. It holds copies
+        of lost batches back until it gets the answer.
         """
         if message.incarnation == PROBE:
             self.state.echoes.on_echo(peer, message.number)

@@ -1,5 +1,13 @@
 """One EPaxos instance at one replica: its state in memory, that of the roles which lead it, and its record on disk.
 
+An *instance* is one slot of the log. Its *coordinator* proposes a batch in PreAccept, with `initDep`: the conflicting
+instances that it knows. Each replica *registers* the batch, so that its later answers name it, and acknowledges it. A
+*fast decision* is made, without votes, if a fast quorum adds nothing to `initDep`. Otherwise a *slow quorum*, which is
+a majority, votes. A *recovery* finishes the instance at a higher ballot, and may decide a NOP, which drops the batch.
+
+An *immediate* instance is registered on arrival. A *scheduled* one is held until an agreed time, `process_at`, and one
+majority answers: its *order quorum*. It is *unanimous* if equal answers of that majority decide it without votes.
+
 `state` holds the instances of a replica, and saves and restores their records.
 """
 
@@ -59,21 +67,27 @@ class Own(enum.Enum):
 @quick
 @dataclass(slots=True)
 class Leading:
-    """The coordinator's volatile state of an instance. Only the incarnation that submitted the instance has it."""
+    """The coordinator's volatile state of an instance. It is lost in a restart, which begins a new *incarnation*."""
 
     deadline_us: int
     sent_us: int
     plan: Plan = field(default_factory=Plan)
     unsent: PreAccept | None = None
-    """The PreAccept of a scheduled instance, until its record is durable."""
+    """The PreAccept of a scheduled instance, until its record is durable. A crash could free its slot before."""
     ahead_us: int = 0
     """The time from the sending of a scheduled instance to its `process_at`."""
     after: int = NEWEST
-    """The `after` of an immediate PreAccept: the save of its reservation, if it need not wait for its own (E1)."""
+    """The save for which an immediate PreAccept waits, so that no restart gives its slot to another batch.
+
+    That is its own record's, or an earlier one that has reserved the slot, which spares the wait for a sync (E1).
+    """
     is_withheld: bool = False
-    """True while a fast decision waits for its record or for its required acceptors (F2)."""
+    """True while a fast decision may not execute, since a crash of this replica could still erase it (F2).
+
+    That ends once it is durable, or once the replicas have agreed whose answers would make a recovery repeat it.
+    """
     skipped: tuple[ReplicaId, ...] = ()
-    """The peers to which a thrifty PreAccept has not gone."""
+    """The peers to which the PreAccept has not gone, to spare them a sync. They get it if the others are late."""
     resent: int = 0
     """The number of retransmissions so far."""
     has_ballot0: bool = True
@@ -84,9 +98,9 @@ class Leading:
     propose a second value there (I6).
     """
     timed: bool = False
-    """True while T_fast runs, which starts when a slow quorum has answered."""
+    """True once T_fast is set: the timeout for a fast quorum. Before a slow quorum has answered it would not help."""
     is_fast_overdue: bool = False
-    """True once T_fast has passed. A slow quorum is enough then."""
+    """True once T_fast has passed. A slow quorum is enough then, so that a silent peer does not stall the batch."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
     """The dependencies in each replica's acknowledgement of PreAccept, this replica's durable one included."""
     with_batch: set[ReplicaId] = field(default_factory=set)
@@ -120,6 +134,10 @@ class Stage(enum.Enum):
 class Recovery:
     """A ballot that this replica leads.
 
+    If the replies show no vote, a value may still have been decided without votes: the *candidate*. A *competitor* is a
+    conflicting instance with no order between it and the candidate. The two must not both be decided so, or replicas
+    would run them in different orders. The recoverer therefore *validates* the candidate: it asks for competitors.
+
     It is lost in a restart, which goes on with a larger ballot. Say that D proposes the batch at ballot 4, restarts,
     uses ballot 4 again, and proposes a NOP on other replies. A later recovery would find both votes at one ballot, and
     could not tell which was chosen (S30).
@@ -140,18 +158,25 @@ class Recovery:
     quorum: frozenset[ReplicaId] = frozenset()
     """Q: the replicas whose replies gave the candidate. All must validate, since any one may know a competitor."""
     k: int = 0
-    """The number of replicas in Q that pre-accepted the candidate with exactly `initDep`."""
+    """The number of replicas in Q that pre-accepted exactly `initDep`. Too few of them rule out a fast decision."""
     candidate: Validate | None = None
     """The value that may have been decided without votes, as the Validate that Q is sent."""
     is_early: bool = False
-    """True if Validate was sent with Recover (K7)."""
+    """True if Validate was sent with Recover, which saves a round trip (K7)."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
-    """Competitors -> True if one rules the candidate out (V2, K3, K4). One that has yielded (W2) is removed."""
+    """Competitors -> True if one rules the candidate out, for example because it is decided (V2, K3, K4).
+
+    The recovery waits for the others. One that becomes a NOP or depends on the candidate is removed (W2).
+    """
     is_partial: bool = False
     """True if a replica in Q named only some competitors. The others may rule the candidate out (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
-    """The competitors in `against` that are scheduled instances (L6)."""
+    """The competitors in `against` that are scheduled instances (L6).
+
+    The coordinator of an immediate competitor registered it first, and so cannot have agreed with the candidate. That
+    of a scheduled one may have, so these prove less.
+    """
 
     @property
     def needs_all_of_q(self) -> bool:
@@ -210,7 +235,7 @@ class Instance:
         self.nop = False
         """True if the vote (ACC) or the decision (COM) is NOP. Otherwise it is `batch`."""
         self.dep: Vector = ()
-        """The dependencies of the latest vote or the decision, or () before the first."""
+        """The dependencies of the acknowledgement, the latest vote or the decision, or () before the first."""
         self.batch: Batch | None = None
         self.init_dep: Vector | None = None
         """The dependencies in PreAccept, written once. Set if this replica has registered the id.
@@ -238,7 +263,7 @@ class Instance:
         self.stored_batch = False
         """True if the batch has been saved. It is written only once."""
         self.learned = False
-        """True if the executor has got a `Learn` for the batch."""
+        """True if the executor has got a `Learn` with the batch's keys. Commands on other keys then need not wait."""
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
         """Of a scheduled instance: the acknowledgements of its order quorum."""
@@ -308,7 +333,10 @@ def encode_record(instance: Instance) -> bytes:
 
 
 def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
-    """Return the instance of a record, without its batch. Raises StorageError for a record of another version."""
+    """Return the instance of a record, without its batch.
+
+    Raises StorageError for a record of another version or shape. A misread one could take back a promise or a vote.
+    """
     fields = cbor2.loads(value)
     if fields[0] != RECORD_VERSION or len(fields) != 12 or fields[8] > UNANIMOUS:
         raise newer(f"the record of instance {id_}", fields[0], RECORD_VERSION)

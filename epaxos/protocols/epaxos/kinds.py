@@ -2,6 +2,9 @@
 
 To *register* a batch is to enter it into the conflict index, so that answers about later batches name it. The *order
 quorum* is the majority that answers a scheduled batch. An epoch may have one *fixed quorum*, which is the usual one.
+
+Replicas at different sites get the batches on a hot key in different orders. Their answers then differ, which costs a
+second round trip. A *scheduled* batch avoids that: it names a time at which all register it.
 """
 
 from __future__ import annotations
@@ -32,8 +35,10 @@ class Plan(NamedTuple):
 
     kind: int = IMMEDIATE
     oq: int = 0
-    """A bitmap: the order quorum of a scheduled instance, or the fixed quorum for an outside replica's immediate one
-    (K5).
+    """A bitmap: the order quorum of a scheduled instance.
+
+    An immediate instance of a replica outside the fixed quorum names that quorum here, and its fast path then needs
+    members of it (K5). Otherwise its recovery and that of a unanimous instance could wait for each other.
     """
     process_at: int = 0
     """The time at which a scheduled instance is registered, in microseconds of cluster time."""
@@ -54,7 +59,7 @@ def options_of(fixed: int) -> bytes:
     """Return the `ProtocolConfig.options` of an epoch with this fixed quorum, or with none: a 1, then the quorum
     members' lanes.
 
-    Empty options mean that these voters have never chosen one.
+    The 1 tells "none" from empty options. Those mean that these voters have never chosen, and need not wait to do so.
     """
     return bytes((1, *members(fixed)))
 
