@@ -8,6 +8,9 @@
 
 A batch executes at once and in order. So a command either shares the batch of those that it follows, or waits for them
 in the queue: `Connections.must_wait`. Only reads outside the log wait later, with their answers: `deferred`.
+
+A *slice* is some or all commands of one submission. One *pass* over the queue forms at most one batch of each *kind*,
+such as unlogged reads or leased writes. A *barrier* is a command that conflicts with every other.
 """
 
 from __future__ import annotations
@@ -104,6 +107,7 @@ def _passes_proposed_key(slice_: CommandSlice, kind: int, earlier: Mapping[Propo
 
     A decided read is not safe yet: if `GET k` finds its key expired, it is proposed again, and would see the later
     `SET k`. And the log does not order two reads, so a second `GET k` could execute first and return an older value.
+    An unlogged read waits here only for writes, since `deferred` keeps it behind earlier reads.
     """
     packed = slice_.packed if kind & READS else as_exclusive(slice_.packed)
     for proposed, slices in earlier.items():
@@ -157,6 +161,7 @@ def overlaps(packed_parts: Iterable[bytes], packed: bytes) -> bool:
 
 
 def _follows(slice_: CommandSlice, others: Iterable[CommandSlice]) -> bool:
+    """True behind a slice of its connection on one of its keys. One that no client awaits cannot show a wrong order."""
     earlier = (each for each in others if each.connection_id == slice_.connection_id and each.precedes(slice_))
     return overlaps((each.packed for each in earlier if each.waiter not in (None, NO_CLIENT)), slice_.packed)
 

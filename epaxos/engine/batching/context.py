@@ -15,14 +15,15 @@ class Context:
     """The engine replaces this value as a whole, when the protocol, the leases or the cluster version change."""
 
     contended: Callable[[bytes], bytes]
-    """See `Executor.contended`. The engine calls `Queue.touch` when it may answer differently."""
+    """Returns a byte for each command: 1 if an earlier conflicting one has not executed. The engine calls `Queue.touch`
+    when the answer may change, or a waiting command would not be looked at again."""
     reads_apart: bool = False
     one_key_reads_since: int = NEVER
     """This and `reads_apart` are those of the `Protocol`. They say which reads it answers without the log."""
     is_cut_off: Callable[[], bool] = lambda: False
     """Returns True if the links of this replica show that no proposal of it can be decided."""
     leaseholders: Callable[[bytes], int] | None = None
-    """In an epoch with a lease table: `EpochLeases.awaited_by`."""
+    """In an epoch with a lease table: returns the leaseholders that these commands will wait for, as a bitmap."""
     read_locally: Callable[[CommandSlice], CommandSlice | None] | None = None
     """At a leaseholder: answers the local reads of a new slice, and returns its other commands, if any."""
     version: int = FIRST_VERSION
@@ -32,4 +33,4 @@ class Context:
     """The operations that need a batch with a time."""
     publishing_ops: bytes = b""
     growth: Callable[[bytes], int] = lambda packed: 0
-    """See `BatchMachine.growth`."""
+    """Estimates the memory that these commands may need beyond their own size."""

@@ -1,10 +1,12 @@
 """The window of a hot key: a bound on this replica's unexecuted batches of contended commands on that key.
 
+A command is *contended* if an earlier one on its key has not executed.
+
 A and B each propose an `INCR k` every millisecond. Each one crosses some of the other replica's on the way, so they
 depend on one another, and on the next ones in turn. The cycle of dependencies grows, and no `INCR` executes before it
 ends. It ends when the windows are full. The commands that wait meanwhile share a batch, so the key loses no throughput.
 
-Batches that the protocol has scheduled, by giving them a time, seldom form cycles. So they take less of the window.
+All replicas order a *scheduled* batch at one agreed time, so it seldom forms a cycle, and takes less of the window.
 """
 
 from __future__ import annotations

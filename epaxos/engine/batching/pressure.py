@@ -35,7 +35,10 @@ class Pressure(IntEnum):
 
 
 def pressure(free_space: FreeSpace, reserve_bytes: int) -> Pressure:
-    """Return the disk pressure at this much free space. `reserve_bytes` is the limit of that name."""
+    """Return the disk pressure at this much free space. `reserve_bytes` is the limit of that name.
+
+    The reserve is at most a quarter of the total, or a disk that is smaller than the limit would never take a write.
+    """
     reserve_bytes = min(reserve_bytes, free_space.size_bytes // 4)
     if free_space.free_bytes < reserve_bytes:
         return Pressure.FULL
@@ -80,13 +83,20 @@ class MemoryPressure:
         """The rejection of commands that may need memory, or None while no replica is at its limit."""
 
     def enter(self, n: int) -> None:
-        """Share the spare memory among `n` voters."""
+        """Share the spare memory among `n` voters, as a bound on the large commands that each has in flight.
+
+        The default limit is two thirds of the memory, so half of the limit is spare. Every replica applies the commands
+        of all `n`, and each voter may use its share twice before the next measurement. So a share is limit / (4 n).
+        """
         self._n = max(1, n)
-        if self._limit_bytes:  # half as much is spare, and each replica may use its share twice before it measures
+        if self._limit_bytes:
             self._queue.limit_growth(max(1, self._limit_bytes // (4 * self._n)))
 
     def on_memory_full(self, event: MemoryFull) -> None:
-        """Record whether one replica is at its limit. While any is, large commands that wait are rejected too."""
+        """Record whether one replica is at its limit.
+
+        While any is, large commands that already wait are rejected too. They alone could use up its spare memory.
+        """
         self._advice[event.replica] = event.advice
         advice = "; ".join(filter(None, self._advice.values()))
         self.refusal = Rejected("no_memory", advice) if advice else None

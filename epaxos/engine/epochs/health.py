@@ -16,13 +16,20 @@ from typing import Final, NamedTuple
 from epaxos.ids import PeerId
 
 LAG_MAX_US: Final = 1_000_000
-"""A replica is caught up if it lags by no more than this, apart from the time that the measurement takes."""
+"""A replica is caught up if it lags by no more than this, apart from the time that the measurement takes.
+
+If the next epoch needs its vote, all commands wait until it has executed the Stop. So its lag would be their pause.
+"""
 REPORT_US: Final = 500_000
 """The pause between two reports on a link."""
 
 
 def has_little_lag(lag_us: int | None, rtt_us: int) -> bool:
-    """True if a learner's `ReplicaHealth.lag_us` is small. The measurement takes two round trips."""
+    """True if a learner's `ReplicaHealth.lag_us` is small.
+
+    The measurement takes two round trips, which are no lag. They excuse `LAG_MAX_US` at most, or a congested link would
+    excuse any lag.
+    """
     return lag_us is not None and lag_us <= LAG_MAX_US + 2 * min(rtt_us, LAG_MAX_US // 2)
 
 
@@ -75,7 +82,11 @@ class Lag:
         """The replica has all commands that had executed by this time."""
 
     def measure(self, now_us: int, executed: int, most: int) -> None:
-        """Record the number of commands that the replica has executed, and the highest such number of any voter."""
+        """Record the number of commands that the replica has executed, and the highest such number of any voter.
+
+        Under load, even a healthy replica is always a little behind the highest number. So the goal stays fixed until
+        the replica reaches it, and the lag is the age of the last goal that it has reached.
+        """
         if executed >= most:
             self._current_us, self._goal = now_us, (now_us, most)
         elif self._goal is None:

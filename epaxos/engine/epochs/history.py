@@ -2,7 +2,8 @@
 
 An *epoch* is a period with one protocol and one set of voters, and a *Stop* is the command that ends it. An *SCC* is a
 group of commands that execute together. A voter's batches are in the records of its protocol. Those that a replica has
-*pulled*, that is, copied from a peer's log, are in records of the engine.
+*pulled*, that is, copied from a peer's log, are in records of the engine. A *checkpoint* is a command after which
+replicas take a snapshot. Its *base* is what a voter needs beside that snapshot to vote again.
 
 `Reconfiguration` moves the `EpochLog` from epoch to epoch, and the other parts read the present epoch from it. SCCs are
 numbered through all epochs, so the number of an SCC identifies its epoch. An epoch's records stay until compaction has
@@ -119,7 +120,11 @@ class EpochLog:
         self._build = build
         self._protocols: dict[int, Protocol] = {}
         self.following: Epoch | None = None
-        """The next epoch, from the execution of the Stop until that is durable."""
+        """The next epoch, from the execution of the Stop until that is durable.
+
+        The replica enters it only then. Once it announces the new epoch, the old voters may be switched off, so a
+        restart must not take it back to the old one.
+        """
         *self.epochs, last = stored_epochs(log) or [first]
         self.enter(last)
 
@@ -134,7 +139,10 @@ class EpochLog:
             self.running, self.executor = NoProtocol(), Position(max(1, epoch.configuration.n))
 
     def leave(self, following: Epoch) -> Records:
-        """Set `following`, and return the records with which a start continues in that later epoch."""
+        """Set `following`, and return the records with which a start continues in that later epoch.
+
+        The present epoch is recorded too: epoch 0 may have no record yet, and restarts and peers still read its log.
+        """
         self.following = following
         return ({} if self.current is UNKNOWN else self.current.record()) | following.record()
 
@@ -193,8 +201,9 @@ class EpochLog:
     def base(self, position: CheckpointPosition, executed: Frontier) -> Base:
         """Return the base of a durable checkpoint, whose state has the ids `executed`.
 
-        It reads no record under the low watermark. The last write of a dead replica stays the last of its lane, so if
-        its record were damaged, no snapshot could ever be offered.
+        It reads no record under the *low watermark*, up to which the checkpoint covers all instances. The last write
+        of a dead replica stays the last of its lane, that replica's part of the log. If this needed that record and it
+        were damaged, no snapshot could ever be offered.
         """
         found = self.pulled_base(position.sccs)
         if found is not None:

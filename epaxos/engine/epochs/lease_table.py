@@ -1,7 +1,8 @@
 """The lease table of an epoch: the key prefixes that are read locally, their leaseholders, and the length of a lease.
 
-The table is an immutable field of `Configuration`, so only a Stop changes it, and all voters of an epoch have the same.
-A voter with another table would acknowledge writes without waiting for a leaseholder that reads their keys (LC1).
+The table is an immutable field of `Configuration`, so only a *Stop* changes it: the command that ends an epoch. A voter
+with another table would acknowledge writes without waiting for a leaseholder that reads their keys (LC1). Writes do not
+wait for a *revoked* leaseholder, which reads by quorum.
 
 `engine/leases/` carries out its rules. Leaseholders stand in it by name, because `members replace` keeps the name and
 changes the member id.
@@ -34,7 +35,11 @@ CAUSES: Final = ("", SILENT, UNLINKED, SHUTDOWN)
 
 
 def default_lease_us(rtt_us: int) -> int:
-    """Return the default length of a lease for voters whose longest round trip is `rtt_us`, in whole milliseconds."""
+    """Return the default length of a lease for voters whose longest round trip is `rtt_us`, in whole milliseconds.
+
+    Among far voters it is 4.5 round trips: a little above `shortest_lease_us`. A longer lease would lengthen the wait
+    of writes when a leaseholder dies.
+    """
     return min(max(LEASE_US, -(-rtt_us * 9 // 2_000) * 1_000), LEASE_MAX_US)
 
 
@@ -74,12 +79,16 @@ class LeaseTable(NamedTuple):
     lease_us: int = LEASE_US
     """The longest time for which a decided write waits for a leaseholder.
 
-    A leaseholder trusts its lease for 3/4 of it.
+    A leaseholder trusts its lease for 3/4 of it. The rest allows for clocks that run at different rates.
     """
     revoked: tuple[tuple[str, str], ...] = ()
-    """(name, cause) of the leaseholders that begin the epoch revoked. The engine sets it when it proposes the Stop."""
+    """(name, cause) of the leaseholders that begin the epoch revoked, so that writes do not wait for a dead one
+    again. The engine sets it when it proposes the Stop."""
     is_automatic: bool = False
-    """True if the Stop before this epoch changed nothing, and only let a leaseholder return (rule LS3)."""
+    """True if the Stop before this epoch changed nothing, and only let a revoked leaseholder return.
+
+    Each Stop delays all commands, so the next return waits until such an epoch is a minute old (LS3).
+    """
 
     @classmethod
     def of(cls, prefixes: Iterable[LeasedPrefix], lease_us: int = LEASE_US) -> LeaseTable | None:
@@ -97,7 +106,11 @@ class LeaseTable(NamedTuple):
         return any(row.is_held_by(name) for row in self.prefixes)
 
     def refusal_reason(self, voters: Collection[str], before: LeaseTable | None) -> str:
-        """Return why this table cannot follow `before` among voters with these names, or an empty text."""
+        """Return why this table cannot follow `before` among voters with these names, or an empty text.
+
+        A new leaseholder must be a voter. One that the prefix had before may stay, or it could not be removed from the
+        voters without a change of the table.
+        """
         if not 1 <= len(self.prefixes) <= PREFIXES_MAX:
             return (
                 f"local reads take 1 to {PREFIXES_MAX} prefixes, not {len(self.prefixes)}: "

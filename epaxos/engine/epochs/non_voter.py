@@ -3,7 +3,8 @@
 Such a replica *pulls* commands from a peer that has executed them, in groups that execute together (SCCs). It only has
 to remember their ids, so that it applies none twice if it changes to a peer with another order.
 
-`EpochLog.enter` installs them for a learner and for a retired voter, so that `ProtocolRunner` works the same for both.
+`EpochLog.enter` installs them for a learner and for a *retired* voter, which missed the end of its epoch and pulls the
+rest. So `ProtocolRunner` needs no special case for either.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from epaxos.protocols.interface import Effect, Event, Now, Order, Protocol
 
 
 class NoProtocol(Protocol):
-    """A `Protocol` that decides nothing and grants no credit."""
+    """A `Protocol` that decides nothing. It grants no credit, so admission gives it no batch to log."""
 
     def step(self, now: Now, event: Event) -> list[Effect]:
         return []
@@ -49,7 +50,7 @@ class Position:
         return id_ in self._executed
 
     def resume(self, frontier: Frontier) -> None:
-        """Add the ids of a frontier."""
+        """Add the ids of a frontier. The known ones stay, or a peer's log could apply them a second time."""
         own = self.executed()
         watermark = tuple(map(max, own.watermark, frontier.watermark))
         self._executed.restore(Frontier(watermark, own.beyond | frontier.beyond))

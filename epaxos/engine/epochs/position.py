@@ -1,7 +1,8 @@
 """The command that is a checkpoint, and the position of an executed checkpoint in the order.
 
-`snapshot/checkpoints.py` records a position for each checkpoint. All instances up to its *low watermark* have executed
-at every replica that has executed the checkpoint.
+A *checkpoint* is a barrier: it conflicts with every command, so all replicas have the same state after it, and take a
+snapshot. `snapshot/checkpoints.py` records its position. All instances up to its *low watermark* have executed at every
+replica that has executed the checkpoint. An *SCC* is a group of instances that execute together.
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ class CheckpointPosition(NamedTuple):
 
 def low_watermark_of(order: Order, before: Order | None) -> Order:
     """Return the low watermark of a checkpoint at `order`, behind one with the low watermark `before`.
+
+    Under a leader, `order` is the checkpoint's index, and the watermark is the entry before it. Under EPaxos it is the
+    checkpoint's dependencies: a slot for each replica's lane of the log.
 
     It never falls, although the dependencies of a checkpoint may lack an id that those of the last one had. Replicas
     name garbage-collected instances only by this watermark. Say that it covered the write y, which is

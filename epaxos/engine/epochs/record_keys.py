@@ -6,6 +6,10 @@ ep  u64 SCC                                             the `Base` of a pulled c
 ep  u64 SCC | u8 lane | u64 slot                        a pulled batch, empty for a NOP
 eq  u32 epoch                                           u64 series, whose staged segments reach the Stop
 eq  u32 epoch | u64 series | u32 segment | u32 i        a piece of a staged segment
+
+Each epoch's protocol has its own prefix, since instance ids start over. An *SCC* is a group of commands that execute
+together. A replica that did not decide it *pulls* it from a peer. A voter *stages* what it pulls on disk until it has
+the *Stop*, the command that ends the epoch: if its source dies before then, the others still need its vote.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Executed SCCs as values: the form in which the log passes to a replica that did not decide it.
 
-An *SCC* is a group of commands that execute together, and a *Stop* is the command that ends an epoch.
+An *SCC* is a group of commands that execute together, and a *Stop* is the command that ends an epoch. A *checkpoint*
+is a command after which replicas take a snapshot.
 
 `learner/serve.py` encodes segments, `learner/pull.py` decodes them, and `learner/staging.py` stores them. A segment has
 whole SCCs of one epoch. The bytes come from a peer, so malformed ones raise ProtocolError.
@@ -60,7 +61,7 @@ class Scc(NamedTuple):
     ids: SccIds
     payloads: list[Payload]
     base: Base | None = None
-    """The base of the SCC's checkpoint. None if the SCC has no checkpoint, or has a Stop."""
+    """The base of the SCC's checkpoint. None if the SCC has no checkpoint, or has a Stop, which takes no snapshot."""
 
 
 class LogSegment(NamedTuple):

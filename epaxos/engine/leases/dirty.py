@@ -26,7 +26,7 @@ class DirtyKeys:
         self.writes: dict[InstanceId, dict[BatchNumber, Sequence[int] | None]] = {}
         """The held keys of each batch that was seen at an id. None stands for a batch that is not here."""
         self.has_shrunk = False
-        """True if a key has become clean. The reader of this flag clears it."""
+        """True if a key has become clean. `LeasedReads` then retries the waiting reads, and clears this flag."""
 
     def add(self, id_: InstanceId, name: BatchNumber, keys: Sequence[int]) -> bool:
         """Make the keys of a write dirty. Return False if they were known before."""
@@ -56,7 +56,7 @@ class DirtyKeys:
                 self._clean(keys)
 
     def highest_slot(self) -> int:
-        """Return the highest slot of a write that makes some key dirty, or 0."""
+        """Return the highest slot of a write whose known keys are dirty, or 0. It shows if a leader has dropped one."""
         return max((id_.slot for id_, batches in self.writes.items() if any(batches.values())), default=0)
 
     def _clean(self, keys: Sequence[int] | None) -> None:

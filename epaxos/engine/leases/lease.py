@@ -23,9 +23,12 @@ from epaxos.ids import UNNAMED, BatchNumber
 from epaxos.protocols.interface import Now, Read, Serve
 
 OPEN_MAX: Final = 4
-"""The most probes without a usable answer. An older one began a whole lease ago, so its answer would be of no use."""
+"""The most open probes. One goes each quarter of a lease, so an older one's answer would give an expired lease."""
 DROPPED_LEASES: Final = 4
-"""A dirty entry counts as dropped once it has stayed above the commit index for this many lengths of a lease."""
+"""A dirty entry counts as dropped once it has stayed above the commit index for this many lengths of a lease.
+
+An entry is *dirty* if this leaseholder has seen its write, and does not read its keys locally until it has executed.
+"""
 _NO_KEY: Final = Batch.of(UNNAMED, PACKED_HEADER.pack(1, 0) + ENTRY.pack(0, 0, 0, 0, READ))
 """A read that conflicts only with writes of the whole state. It is `reached` once all other ids are known."""
 
@@ -58,6 +61,7 @@ class Lease:
         """Renew the lease with the answer to an open probe. Return False if an id up to its point is unknown yet.
 
         Such an id may be a write whose wait is over. Its keys are not dirty here, so a local read would miss it.
+        Older probes are closed, since a late answer to one would shorten the lease again.
         """
         if not executor.reached(serve.order, _NO_KEY):
             return False
@@ -80,7 +84,11 @@ class Lease:
         )
 
     def is_entry_dropped(self, now_us: int, dirty_index: int, commit_index: int) -> bool:
-        """True if a new leader seems to have dropped the highest dirty entry. An idle log would never get there."""
+        """True if a new leader seems to have dropped the highest dirty entry.
+
+        Its keys become clean only when that index executes, and an idle log never gets there. The caller then gives up
+        local reads, and returns with a new epoch. A wrong guess therefore costs only latency.
+        """
         if dirty_index <= commit_index or dirty_index != self._uncommitted[0]:
             self._uncommitted = dirty_index, now_us
         return now_us - self._uncommitted[1] >= DROPPED_LEASES * self._lease_us

@@ -1,4 +1,8 @@
-"""Matches commands against the prefixes of the lease table. Sets of voters are bitmaps of lanes."""
+"""Matches commands against the prefixes of the lease table.
+
+A *leaseholder* of a prefix reads its keys from its own state, so a write of such a key must wait until the leaseholder
+has seen it. A voter's *lane* is its position among the voters, and sets of voters are bitmaps of lanes.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,10 @@ class Prefixes:
         return LeasedWrite(holders, keys)
 
     def awaited_by(self, packed: bytes) -> int:
-        """Return the leaseholders of the keys that these packed commands write (LW4)."""
+        """Return the leaseholders of the keys that these packed commands write.
+
+        Admission gives such writes a batch of their own, or all other commands would wait with them (LW4).
+        """
         holders = 0
         for _, key, op, flags in keyed_entries(packed) if self.may_match(packed) else ():
             if _writes(op, flags):
@@ -97,4 +104,5 @@ class Prefixes:
 
 
 def _writes(op: int, flags: int) -> bool:
+    """True for a write of a key. The operations from `SESSION_OPEN_OP` on are the engine's, and change none."""
     return not flags & READ and op < SESSION_OPEN_OP

@@ -128,7 +128,7 @@ class LeasedReads:
             if self._prefixes.may_match(slice_.packed):
                 heappush(self._asking.setdefault(slice_.connection_id, []), _Asking(slice_, proposed))
                 self._due.add(slice_.connection_id)
-        self.is_due |= len(self._asking) > 2 * len(self._in_flight.connections)  # most are answered: drop those
+        self.is_due |= len(self._asking) > 2 * len(self._in_flight.connections)  # free the answered ones
 
     def retry(self) -> None:
         """Answer the unlogged reads in flight that have become local (LH4). Call it at the end of each turn.
@@ -177,8 +177,12 @@ class LeasedReads:
     def _judge(self, slice_: CommandSlice, time_ms: int) -> bytes:
         """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
 
-        A command that names the empty key, or one key twice in a row, is a probe of the disk, and is never local. A
-        transaction is no probe, although its first entry repeats a key: that entry has another operation.
+        A command that names the empty key, or one key twice in a row, is never local. Clients probe a replica with such
+        reads, and a local answer would hide a hung disk. A transaction is no probe, although its first entry repeats a
+        key: that entry has another operation.
+
+        Two kinds of operations are left to the queue: it rejects those that are newer than the cluster version, and
+        holds those that need the cluster time until that is known.
         """
         dirty, held = self._dirty.keys, self._prefixes.held
         unable = (*self._queue.context.newer, *(() if time_ms else self._queue.context.timed_ops))

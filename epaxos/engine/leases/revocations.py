@@ -2,7 +2,8 @@
 
 Safety needs no revocation: without one, every leased write waits for the length of a lease while a leaseholder is down.
 A revocation is a logged command that conflicts with no client's and changes no state. It lasts until its epoch ends.
-Sets of voters are bitmaps of lanes.
+Writes do not wait for a revoked leaseholder, and it reads by quorum. A voter *accuses* a leaseholder by proposing its
+revocation. A voter's *lane* is its position among the voters, and sets of voters are bitmaps of lanes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from epaxos.quorums import MAX_REPLICAS
 UNLINKED_LEASES: Final = 2
 """A leaseholder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
 REPEAT_LEASES: Final = 2
-"""A revocation that has not taken effect is proposed again after this many lengths of a lease."""
+"""A revocation that has not taken effect is proposed again after this many lengths of a lease.
+
+Its effect may wait for one lease after its decision, so an earlier repetition would mostly be in vain.
+"""
 _KEY: Final = b"\x00revoke"
 
 
@@ -101,12 +105,19 @@ class Revocations:
         return lane in self.revoked or self._repeat_us.get(lane, now_us) > now_us
 
     def has_contact(self, now_us: int, quorum: int) -> bool:
-        """True if a quorum, this voter included, was heard within half a lease. A cut-off voter accuses no other."""
+        """True if a quorum, this voter included, was heard within half a lease, which is two rounds of reminders.
+
+        To a cut-off voter all others look silent. If it accused them, it would revoke healthy ones once it is back.
+        """
         recent = sum(now_us - at_us <= self._lease_us // 2 for at_us in self._received_us.values())
         return recent + 1 >= quorum
 
     def unlinked(self, now_us: int, *, has_quorum: bool) -> int:
-        """Return the voters whose links have long been down. The time without a quorum does not count."""
+        """Return the voters whose links have long been down.
+
+        The time without a quorum does not count. A voter that was cut off would otherwise accuse the last peers whose
+        links come back.
+        """
         linked = self.linked
         down = [lane for lane in self._peers.lanes.values() if has_quorum and not linked >> lane & 1]
         self._down_us = {lane: self._down_us.get(lane, now_us) for lane in down}

@@ -7,7 +7,11 @@ old value.
 Every voter does this for every leased write, whichever replica decided it (LW1). All that reveals a write reveals only
 what has executed somewhere: replies, quorum reads, watches, the log, learners and snapshots. So one wait covers them.
 
-A revocation waits in the same way for its leaseholder (LS2). Only its effect waits: it executes at once.
+A *revocation* is a logged command whose effect is that writes no longer wait for one leaseholder. That effect waits
+here like a write, since C reads on until it sees the revocation or its lease ends (LS2). The command itself changes no
+state, and executes at once: under a leader, its wait would hold up all later entries of the log.
+
+Sets of voters are bitmaps. `Seen` is a leaseholder's word that it has stopped reading the keys of a write locally.
 """
 
 from __future__ import annotations
@@ -29,7 +33,11 @@ _NAME: Final = struct.Struct("<HQHQQ")
 NAMES_MAX: Final = MAX_PART_BYTES // 2 // _NAME.size
 """The most writes that one message names. `UnseenOK` may name each of them twice."""
 SILENT_REMINDERS: Final = 2
-"""A leaseholder is silent once it has answered none of this many reminders, which takes three quarters of a lease."""
+"""A leaseholder is silent once it has answered none of this many reminders, which takes three quarters of a lease.
+
+This voter then proposes to revoke it. Otherwise every leased write would wait for a whole lease while it is down. One
+lost reminder is not enough for that, since a revoked leaseholder reads by quorum until the next epoch.
+"""
 
 
 def pack_names(writes: Iterable[WriteName]) -> bytes:
@@ -104,7 +112,10 @@ class WaitingWrites:
             batches[write[1]] = batches.get(write[1], 0) | holder
 
     def on_executed_elsewhere(self, write: WriteName) -> None:
-        """End the wait of a write that a peer has executed, and so has waited for. A revocation executes unwaited."""
+        """End the wait of a write that a peer has executed, and so has waited for.
+
+        A revocation executes before its wait, so its execution proves nothing: its leaseholder may still read locally.
+        """
         if write in self._waiting and not self._waiting[write].is_revocation:
             self._waiting.pop(write).proceed()
 
@@ -127,12 +138,20 @@ class WaitingWrites:
             self._waiting.pop(write).proceed()
 
     def expire(self, now_us: int) -> None:
-        """End the wait of the writes whose decisions arrived the length of a lease ago."""
+        """End the wait of the writes whose decisions arrived the length of a lease ago.
+
+        A leaseholder that has sent no `Seen` cannot return the old value by then. A lease from before the decision has
+        run out, and a renewal since then has told it of the write.
+        """
         while self._waiting and self._waiting[oldest := next(iter(self._waiting))].until_us <= now_us:
             self._waiting.pop(oldest).proceed()
 
     def remind(self, now_us: int) -> tuple[list[WriteName], int]:
-        """Return the writes for the next `Unseen` (LW3), and the leaseholders that have been silent about one (LS1)."""
+        """Return the writes for the next `Unseen` (LW3), and the silent leaseholders, which the caller revokes (LS1).
+
+        `Unseen` is a reminder, sent every quarter of a lease. Without it, one lost `Seen` would cost a whole lease. A
+        waiting revocation marks no leaseholder as silent: it waits only for the one that it is about to revoke anyway.
+        """
         quarter_us, silent = self._lease_us // 4, 0
         late: list[WriteName] = []
         for write, waiting in self._waiting.items():
