@@ -7,8 +7,9 @@ whether it is a copy, so all replicas agree on that, also after a restart.
 
 The memory is bounded. A batch is named by its *origin*, the replica whose clients sent it, by the origin's
 *incarnation*, which grows with each restart, and by a number that grows. For each origin a window of numbers below the
-highest is kept. A batch below the window is refused as well: its origin sees that, and tells the clients that it was
-not applied. So is a batch of an earlier incarnation, whose clients lost their connections with the restart.
+highest is kept. A batch below the window may be a copy, so it is refused as well. If its origin still waits for it, it
+tells the clients that it was not applied. A batch of an earlier incarnation is refused too: its numbers are forgotten,
+and its clients lost their connections with the restart.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _NONE_SEEN: Final = (-1, 0, 0)
 
 
 class Decided(NamedTuple):
-    """The state of `Dedup` after the log up to `upto`, in the form that is saved with the base."""
+    """The state of `Dedup` after the log up to `upto`, in the form that is saved when the log is compacted."""
 
     upto: int
     refused: list[int]

@@ -2,6 +2,9 @@
 
 `LeaderProtocol` passes timers and link events to it. Each protocol's `elect.py` subclasses `Election` with the rules by
 which a leader is chosen. Safety rests on those rules, never on a timeout.
+
+An *epoch* is a period with one set of voters, and begins at term 0 without a leader. A change of epoch names the voter
+that campaigns *first*. A replica is *invited* if the leader asks it to take over (`TimeoutNow`).
 """
 
 from __future__ import annotations
@@ -51,7 +54,10 @@ class Election(abc.ABC):
     # -- when
 
     def start(self) -> None:
-        """Begin the first election timeout. A replica that is a majority by itself leads at once."""
+        """Begin the first election timeout. A replica that is a majority by itself leads at once.
+
+        The first voter of a new epoch campaigns at once, or each change of epoch would stop all clients for a timeout.
+        """
         if self.state.quorum == 1:
             self.campaign(is_invited=True)
         elif self.state.is_first and not self.state.term:
@@ -60,7 +66,7 @@ class Election(abc.ABC):
             self._rest()
 
     def _rest(self) -> None:
-        """Start a new election timeout now."""
+        """Start a new election timeout now. It is random, so that two candidates seldom split the votes."""
         base_us = self.state.election_us() << min(self._failures, DOUBLINGS_MAX)
         self._since_us = self.state.now.mono_us
         self._timeout_us = base_us + self.state.rng.randrange(0, base_us)
@@ -75,7 +81,7 @@ class Election(abc.ABC):
         self._failures = 0
 
     def on_sending(self, peer: ReplicaId) -> None:  # noqa: B027
-        """Take note that a long message of `peer` is arriving at this candidate."""
+        """Take note that a long message of `peer` is arriving at this candidate. A subclass may wait longer for it."""
 
     def wake(self, timer: Timer) -> None:
         """Handle a timer of the election."""
@@ -101,7 +107,8 @@ class Election(abc.ABC):
         """End the timeout soon if the link to the leader broke.
 
         If the leader has died, clients need not wait for a whole timeout. If only this link has broken, the campaign
-        does no harm: the others still hear the leader, and ignore it.
+        does no harm: the others still hear the leader, and ignore it. All followers see a death at about the same time,
+        so each waits for a random part of a round trip.
         """
         state = self.state
         state.unlinked.add(peer)
@@ -151,7 +158,10 @@ class Election(abc.ABC):
     # -- terms
 
     def follow(self, term: int, leader: ReplicaId | None = None) -> None:
-        """Be a follower in `term`, which is this one or a later one."""
+        """Be a follower in `term`, which is this one or a later one.
+
+        A leader runs no election timer. So a deposed one starts it, or it would never campaign if no successor came.
+        """
         state = self.state
         deposed = state.role is Role.LEADER
         if term > state.term:
@@ -166,7 +176,10 @@ class Election(abc.ABC):
             self._rest()
 
     def on_timeout_now(self, peer: ReplicaId, message: TimeoutNow) -> None:
-        """Begin an election at once, as the leader asked, unless this replica lacks the links to win it."""
+        """Begin an election at once, as the leader asked, unless this replica lacks the links to win it.
+
+        The election deposes a working leader even if it fails. So a late request of an earlier term is ignored too.
+        """
         state = self.state
         can_win = state.n - len(state.unlinked) >= state.election_quorum
         if message.term == state.term and peer == state.leader and can_win:

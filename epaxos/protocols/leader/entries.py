@@ -122,7 +122,8 @@ class Entries(abc.ABC):
         """The index of the last entry before the log. It is committed, and has executed here."""
         first = entry_key(base.behind + 1)
         self._erased = base.behind
-        """The records of entries up to this index are deleted. The others up to the base will be."""
+        """The records of entries up to this index are deleted. The others up to the base will be, a few at a time, so
+        that no sync takes long. A restart goes on at the first record that is left."""
         for key, _ in scan_garbage(view, b"l", first):
             self._erased = int.from_bytes(key[1:], "big") - 1
             break

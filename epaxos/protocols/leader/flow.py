@@ -21,7 +21,10 @@ ENTRY_BYTES: Final = 128
 
 
 def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tuple[int, Entry, bool]]:
-    """Yield (index, entry, True if it fills the page) for the first entries, until they reach `page_bytes`."""
+    """Yield (index, entry, True if it fills the page) for the first entries, until they reach `page_bytes`.
+
+    A candidate fetches a log one such *page* at a time. A whole log could overflow the link, and be sent many times.
+    """
     size = 0
     for index, entry in entries:
         size += entry.size + ENTRY_BYTES
@@ -36,7 +39,10 @@ class Window:
     __slots__ = ("_flight", "_flight_bytes", "_limit_bytes", "_fastest_us", "_slack_us", "_least_bytes", "_most_bytes")
 
     def __init__(self, slack_us: int, limits: InternalLimits) -> None:
-        """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer."""
+        """An acknowledgement is prompt if it takes at most twice as long as the fastest one, or `slack_us` longer.
+
+        Without the slack, a slow sync or a short pause would pass for a queue on a link of 1 ms.
+        """
         self._flight: deque[tuple[int, int, int]] = deque()
         """The unacknowledged entries, oldest first, as (index, bytes, monotonic time of sending)."""
         self._flight_bytes = 0
@@ -46,7 +52,7 @@ class Window:
         self._slack_us = slack_us
 
     def is_open(self) -> bool:
-        """True if one more entry may be sent."""
+        """True if one more entry may be sent. Its size does not count, or one above the window could never leave."""
         return self._flight_bytes < self._limit_bytes
 
     def first_bytes(self) -> int:
@@ -59,12 +65,17 @@ class Window:
         self._flight_bytes += size + ENTRY_BYTES
 
     def acknowledged(self, index: int, now_us: int) -> None:
-        """Release the entries up to `index`, and adapt the window."""
+        """Release the entries up to `index`, and adapt the window.
+
+        One window of bytes is acknowledged in a round trip. So adding the size of each prompt entry doubles the window
+        in that time, and taking off half the size of each late one halves it.
+        """
         while self._flight and self._flight[0][0] <= index:
             _, size, sent_us = self._flight.popleft()
             self._flight_bytes -= size
             took_us = now_us - sent_us
-            # A delay at the smallest window is not of its making: the route or the follower's disk has become slower.
+            # The smallest window causes no queue, so a delay there means a slower route or disk. That time is the new
+            # standard. By the old one every acknowledgement would be late, and the window would never grow again.
             if took_us < self._fastest_us or self._limit_bytes == self._least_bytes:
                 self._fastest_us = took_us
             if took_us > self._fastest_us + max(self._fastest_us, self._slack_us):
@@ -73,7 +84,7 @@ class Window:
                 self._limit_bytes = min(self._limit_bytes + size, self._most_bytes)
 
     def restart(self) -> None:
-        """Count everything in flight as lost, and begin with the smallest window."""
+        """Count everything in flight as lost, and begin with the smallest window: a full queue may have dropped it."""
         self._flight.clear()
         self._flight_bytes = 0
         self._limit_bytes = self._least_bytes

@@ -8,7 +8,10 @@ holds it (`dedup`). It is needed because a leader may be lost with everything th
 A batch that was never sent, because no leader was known by its deadline, is rejected: it was certainly not applied. A
 batch that was sent stays open even after its deadline. Say that `SET k 1` times out, and its client is told that the
 outcome is unknown and goes on with `SET k 2`. The first may still be on its way to a leader, and would undo the second.
-So the second waits until the first is decided.
+So the engine holds the second back until the first is decided.
+
+The *window* is the most batches of this replica that may be proposed and not executed. It bounds the memory of all
+replicas. The engine proposes a batch only for a `Credit`, so each batch that executes or is rejected returns one.
 """
 
 from __future__ import annotations
@@ -77,13 +80,15 @@ class Forwarding:
     def _offer(self, own: Own) -> None:
         """Append the batch here or send it to the leader. Hold it while no leader is known.
 
+        A leader that hands over is not `accepting`. It holds its batches too, so that its successor can catch up.
+
         A rejection tells the client that its command was not applied, so it may send its `INCR k` again. If a copy of
         the first were still on its way to the leader, k would grow twice. So a batch is rejected only if no copy has
         left, or if `Dedup` will refuse them all.
         """
         state, name = self.state, own.batch.name
         if state.dedup.knows(name):
-            # an open batch is undecided, so it came too late, and so would every copy of it
+            # The batch is undecided, so `Dedup` knows it only as too old to remember, and refuses every copy of it.
             self._settle(own, Rejected("busy", "it was lost on its way, and too many later batches were decided"))
             return
         if state.leader is None or (state.is_leader and not self.lead.accepting):
@@ -144,7 +149,10 @@ class Forwarding:
             self._again(lambda own: True)
 
     def tick(self) -> None:
-        """Send batches that no leader has accepted, and those undecided for an election timeout, with back-off."""
+        """Send batches that were never sent, and those undecided for an election timeout, with back-off.
+
+        A leader does not acknowledge a Forward. So only this wait repairs a loss on a link that stays up.
+        """
         if self.open:
             now_us, wait_us = self.state.now.mono_us, self.state.election_us()
             self._again(lambda own: self._due_us(own, wait_us) <= now_us)
@@ -183,7 +191,7 @@ class Forwarding:
         self.state.note("commit", index=index, batch=batch)
 
     def executed(self, ids: tuple[InstanceId, ...]) -> None:
-        """Free the window's places of batches that have executed here."""
+        """Return the credit of own batches that have executed here. Until then they take memory, even if decided."""
         own = self._running.intersection(id_.slot for id_ in ids)
         self._running -= own
         if own:

@@ -85,7 +85,7 @@ class Reads:
             self._ask(list(self.open))
 
     def tick(self) -> None:
-        """Ask again for reads that were not answered in two round trips."""
+        """Ask again for reads that were not answered in two round trips: one to the leader, and one for its round."""
         if not self.state.is_leader:
             overdue_us = self.state.now.mono_us - 2 * self.state.round_trip_us()
             self._ask([name for name, asked_us in self.open.items() if asked_us <= overdue_us])
@@ -127,6 +127,8 @@ class Reads:
         No round begins before this leader has committed the entries that it took over (`settled`). The last leader may
         have acknowledged a write and died before it told anyone of the commit, and the read would miss it (6.4, step
         1).
+
+        A leader that is a quorum by itself waits for no answer, so it serves the reads of its round at once.
         """
         confirmed = self.lead.confirmed()
         while self._rounds and self._rounds[0].round <= confirmed:

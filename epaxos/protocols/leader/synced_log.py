@@ -66,6 +66,7 @@ class History(BallotMember):
         self._save_term(SYNCED_KEY)
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:
+        """Only a log with the last executed entry counts. Any other would not continue the state of this replica."""
         states = [each for each in (self, *others) if each.log.holds(executed, self.log.term(executed))]
         return max(states, key=lambda state: state.rank)
 
@@ -94,6 +95,7 @@ class HistoryLeadership(BallotLeadership):
         return tuple(peer for peer in peers if peer not in self.synced)
 
     def _acknowledged(self, peer: ReplicaId, index: int, round_: int, *, counts: bool) -> None:
+        """Commit what the acknowledgement allows, and send more. One that does not count still makes room for more."""
         self._on_reply(peer, round_).agrees(index, self.state.now.mono_us, counts=counts)
         self.advance()
         self._pump(peer)

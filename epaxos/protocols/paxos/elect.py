@@ -66,10 +66,11 @@ class Elect(BallotElection):
     # -- the proposer
 
     def campaign(self, *, is_invited: bool) -> None:
+        """Begin phase 1 with a ballot above all that this replica has seen, since acceptors refuse a lower one."""
         state = self.state
         self._stand(Role.CANDIDATE, state.term)
         self._ballot = self._highest = next_ballot(max(state.term, self._highest), state.me, state.n)
-        if is_invited:  # the leader lives, and its next heartbeat would end the campaign
+        if is_invited:  # The leader hands over. Without this early promise, its next heartbeat would end the campaign.
             state.enter(self._ballot)
         self._transfer, self._reported = is_invited, 0
         self._reports = {peer: _Report(state.commit + 1) for peer in state.others}
@@ -83,7 +84,10 @@ class Elect(BallotElection):
         self._ballot, self._reports, self._decrees = 0, {}, defaultdict(Decree)
 
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
-        """Ask for the reports that have stalled. The other acceptors only hear of the progress."""
+        """Ask again for the reports that have stalled. A report that still grows would only be sent twice.
+
+        The other acceptors get a Prepare that asks for nothing. It shows progress, so that they do not campaign.
+        """
         for peer in peers if self._ballot else ():
             report = self._reports[peer]
             self._prepare(peer, 0 if report.is_flowing else report.next)
@@ -100,6 +104,8 @@ class Elect(BallotElection):
         A report counts only once all its parts are here. Say that B alone in this quorum has voted for the chosen value
         of slot 9, and that part is lost while the part for slot 10 arrives. Slot 9 would look empty, and get a NOP in
         place of an acknowledged write.
+
+        A long report comes in pages, so that it does not overflow the link. It `pauses` until the next request.
         """
         if message.ballot != self._ballot or self._winning_seq:
             return
@@ -121,7 +127,10 @@ class Elect(BallotElection):
             self._go_on()
 
     def _go_on(self) -> None:
-        """Give the campaign a new timeout. The next Prepare does the same at the acceptors."""
+        """Give the campaign a new timeout. The next Prepare does the same at the acceptors.
+
+        Otherwise a report that takes longer than one timeout would fail every campaign.
+        """
         self._reported += 1
         self._since_us = self.state.now.mono_us
 
@@ -157,7 +166,8 @@ class Elect(BallotElection):
 
         A leader tries again at once. Say that A has beaten C in an election, but D still has C's higher ballot as its
         promise, and refuses A. A's followers ignore other proposers, so a pause would only leave the clients waiting. A
-        does so twice in a row only if a quorum has followed it in between.
+        does so twice in a row only if a quorum has answered it in between (`confirmed`), or two such leaders could
+        preempt each other for ever. A leader that hands over (not `accepting`) would preempt its successor, and pauses.
         """
         state = self.state
         if state.role is Role.FOLLOWER or message.ballot <= max(self._ballot, state.term):
@@ -178,7 +188,14 @@ class Elect(BallotElection):
         self.state.send((peer,), Preempted(ballot=self.state.term))
 
     def on_prepare(self, peer: ReplicaId, message: Prepare) -> None:
-        """Promise, unless another leader lives or this replica is the better proposer."""
+        """Promise, unless another leader lives or this replica is the better proposer.
+
+        If this replica campaigns with a higher ballot, it answers with its own Prepare, so that the peer gives way.
+
+        While a leader is heard, a Prepare is ignored. Otherwise one replica with a broken link could depose a leader
+        that works. The exceptions are a higher ballot that the leader has asked for (`transfer`), and one of the leader
+        itself, which has then ceased to lead.
+        """
         state, ballot = self.state, message.ballot
         self._highest = max(self._highest, ballot)
         if not may_promise(state.term, ballot):
@@ -196,7 +213,11 @@ class Elect(BallotElection):
         """True if the proposer is far behind. Compacted votes cannot be reported, and it would take them for gaps.
 
         Say that the proposer asks from slot 5 on, and this replica has compacted up to 100. The proposer would fill 5
-        to 100 with NOPs, in place of acknowledged writes. So this replica promises nothing, and campaigns itself.
+        to 100 with NOPs, in place of acknowledged writes. So this replica promises nothing. It campaigns itself, unless
+        it has promised that ballot before.
+
+        The same goes for a proposer that lacks `proposer_lag_slots` chosen slots: clients would wait while it fetches
+        and proposes them all again. That limit is only for speed, so it does not stop a hand-over.
         """
         state = self.state
         lagging = 0 if message.transfer else state.commit - state.limits.proposer_lag_slots
@@ -210,13 +231,16 @@ class Elect(BallotElection):
         """
         ballot, first = message.ballot, message.first
         self.follow(ballot)
-        if (ballot, message.heard) > self._progress:  # a proposer that hears no answers must not delay others
+        # Only progress puts off the own campaign. A proposer that hears no answers would otherwise put it off for ever.
+        if (ballot, message.heard) > self._progress:
             self._progress = ballot, message.heard
             self._rest()
         try:
             if first:
                 self._report(peer, ballot, first)
-        except SpoiledRecord:  # the report stays incomplete, and this replica needs no vote it has executed (DR4)
+        except SpoiledRecord:
+            # A vote is damaged on this disk. Leaving it out would show a gap, so the report stays incomplete (DR4).
+            # This replica can still lead, since its own phase 1 reads no slot that it has executed.
             self.campaign(is_invited=False)
 
     def _report(self, peer: ReplicaId, ballot: int, first: int) -> None:

@@ -1,6 +1,7 @@
 """Phase 2 of Multi-Paxos at an acceptor, which also learns the chosen values. It votes in any order of slots.
 
-`protocol` passes on only the messages of a leader whose ballot is not below the promise.
+`protocol` passes on only the messages of a leader whose ballot is not below the promise. Up to `log.matched`, every
+slot here is chosen or has a vote of that leader's ballot.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ class Follow:
         self.state = state
 
     def on_accept(self, peer: ReplicaId, message: Accept) -> None:
-        """Vote for the payload, and acknowledge it. A slot that is known to be chosen has this payload already."""
+        """Vote for the payload, and acknowledge it.
+
+        A slot that is known to be chosen, or has a vote of this ballot, has this payload already. It is acknowledged
+        all the same, since the leader may lack the first acknowledgement.
+        """
         state, slot = self.state, message.slot
         if slot > state.commit and not state.log.has_vote(slot, message.ballot):
             state.put(slot, Entry(message.ballot, message.payload))
@@ -30,7 +35,10 @@ class Follow:
         self._answer(peer, slot, message.round)
 
     def on_chosen(self, peer: ReplicaId, message: Chosen) -> None:
-        """Decide the chosen slots, and ask for those whose Accept was lost."""
+        """Decide the chosen slots, and ask for those whose Accept was lost: the leader repeats none by itself.
+
+        Round 0 only announces a commit. A heartbeat has a round, and its answer shows that the leader still leads.
+        """
         state = self.state
         self._learn(message.commit)
         if message.sent > state.log.matched:

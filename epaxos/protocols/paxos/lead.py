@@ -1,4 +1,8 @@
-"""Phase 2 of Multi-Paxos at the leader. Each slot is chosen by a quorum of its own, and slots are decided in order."""
+"""Phase 2 of Multi-Paxos at the leader. Each slot is chosen by a quorum of its own, and slots are decided in order.
+
+No message waits for the leader's disk (`NOTHING`). The ballot was durable before phase 2, and the leader counts its own
+vote only once that is durable.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ class Lead(BallotLeadership):
         """The open slots that an acceptor has voted in after a gap. `Progress.match` stands for all other votes."""
 
     def _take_over(self) -> None:
-        """Propose the slots that phase 1 has found."""
+        """Propose the slots that phase 1 has found, to all acceptors: their votes of earlier ballots do not count.
+
+        The heartbeat names the new leader even if there is no such slot. Acceptors hold their batches until then.
+        """
         state = self.state
         self._decrees.clear()
         for progress in self.progress.values():
@@ -56,9 +63,14 @@ class Lead(BallotLeadership):
         elif message.slot > self.state.commit:
             self._decrees[message.slot].voters.add(peer)
         self.advance()
-        self._pump(peer)
+        self._pump(peer)  # the vote may have made room for more slots in flight
 
     def _committable(self) -> int:
+        """Go on past the slots that a quorum has without a gap, while the next slot has a quorum of its own.
+
+        Say that B has voted only in slot 1, and C only in slot 2. With the leader's votes both are chosen, and slot 2
+        need not wait until a lost Accept is repeated.
+        """
         state, index = self.state, max(super()._committable(), self.state.commit)
         while decree := self._decrees.get(index + 1):
             decree.voters.update(voter for voter, upto in enumerate(self.copies()) if upto > index)

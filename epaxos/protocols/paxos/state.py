@@ -29,7 +29,8 @@ class Slots(Entries):
     def __init__(self, view: LogView, base: Base) -> None:
         super().__init__(view, base)
         self.matched = base.behind
-        """All slots up to here are chosen, or have a vote of the promised ballot. `durable` follows it."""
+        """All slots up to here are chosen, or have a vote of the promised ballot. `durable` rises no further, since a
+        leader counts all slots up to `durable` as its own votes."""
 
     def _found(self, index: int, value: bytes) -> None:
         self.last = index
@@ -39,6 +40,7 @@ class Slots(Entries):
         return 0
 
     def contradicting(self, base: Base) -> range:
+        """Return no slots. A vote after a snapshot does not depend on the slots before it, and may be a chosen one."""
         return range(0)
 
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
@@ -68,7 +70,10 @@ class Slots(Entries):
         self._discount(self.matched)
 
     def votes(self, first: int) -> Iterator[tuple[int, Entry]]:
-        """Yield (slot, vote) from `first` on, in order. A gap costs nothing, however long it is."""
+        """Yield (slot, vote) from `first` on, in order. A gap costs nothing, however long it is.
+
+        The scan lists damaged records too, and reading one raises an error. If skipped, it would pass for a gap.
+        """
         stored = (int.from_bytes(key[1:], "big") for key, _ in scan_garbage(self._view, entry_key(first), b"m"))
         for slot, _ in groupby(heapq.merge(stored, sorted(slot for slot in self._entries if slot >= first))):
             yield slot, self.entry(slot)
@@ -97,7 +102,10 @@ class State(BallotMember):
         self.log.rematch(self.commit, term)
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:
-        """Take the highest vote of each slot into this replica's memory. A gap gets a NOP of ballot 0."""
+        """Merge the votes of the surviving disks into this replica's memory, after a quorum was lost.
+
+        As in phase 1, only the highest vote of a slot may be chosen. A gap gets a NOP, marked by ballot 0.
+        """
         decrees = defaultdict[int, Decree](Decree)
         for each in (self, *others):
             for slot, vote in each.log.votes(executed + 1):

@@ -35,6 +35,7 @@ def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     # Commit only as far as this message has shown the logs to be equal. Say that it matches entry 7 and reports the
     # commit index 9. Entries 8 and 9 here may be left from a deposed leader, and must not execute.
     state.commit_upto(min(message.commit, index))
+    # Round 0 only announces a commit. A heartbeat has a round, and its answer shows that the leader is still followed.
     if message.payload is not None or message.round:
         state.send((peer,), _answer(state, message, ok=True, index=index))
 
@@ -47,8 +48,8 @@ def refuse_term(state: State, peer: ReplicaId, message: AppendEntries) -> None:
 def _refuse(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Refuse an entry whose predecessor is missing. The hint says how far the logs can agree at most (5.3).
 
-    If the predecessor stands before the log, this is a late copy. The hint is the base then, which tells the leader
-    nothing new.
+    It saves the leader a round trip for each entry that differs. If the predecessor is compacted here, the message is a
+    late copy. The hint is the last compacted entry then, which tells the leader nothing new.
     """
     hint = state.log.agreeing(message.prev_index, message.prev_term)
     hint_term = state.log.term(hint)

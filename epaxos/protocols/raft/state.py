@@ -5,8 +5,8 @@ one `State`, which also collects the effects of the current step.
 
 **Durability.** Term and vote are on disk before a vote is asked for, given or counted. Entries are on disk before a
 follower sends AppendOK and before the leader counts itself. These `Save`s are urgent, and later effects wait for them
-by default. Each `after=NOTHING` says why it may leave at once. The commit index is not saved: the next leader tells it,
-and the engine's applied records say how far the log has been applied.
+by default. The commit index is not saved: the next leader tells it, and the engine's own records say how far the log
+has been applied.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class State(Member):
         return self.log.term(self.commit) == self.term
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:
+        """Only a log with the last executed entry counts. Any other would not continue the state of this replica."""
         states = [each for each in (self, *others) if each.log.holds(executed, self.log.term(executed))]
         return max(states, key=lambda state: (state.log.last_term, state.log.last))
 

@@ -3,11 +3,13 @@
 A *view* is a term, and its leader is the *primary*. A replica is *normal* in a view once its disk has the log with
 which that view began.
 
-A replica leaves its view only when a majority wants another, so one that was cut off disturbs no primary. The new
-primary is the next in rotation, whatever its log. It fetches the best log of a majority before it starts the view.
+A replica whose timeout ends only *wants* another view, which promises nothing. The change has *begun* once a majority
+wants it. Only then do replicas leave their view, so one that was cut off disturbs no primary. The new primary is the
+next in rotation, whatever its log. It fetches the best log of a majority before it starts the view.
 
-A restarted replica follows no primary until a majority has answered its nonce, the current primary included. Its disk
-has all that it promised, so it counts itself and takes part in view changes. Otherwise the cluster could not come back
+A restarted replica is *recovering*. It follows no primary until a majority has answered its *nonce*, a number that
+names this restart, the current primary included. So it does not follow one that was replaced meanwhile. Its disk has
+all that it promised, so it counts itself and takes part in view changes. Otherwise the cluster could not come back
 after all replicas restart at once.
 """
 
@@ -61,6 +63,7 @@ class Elect(BallotElection):
         super().peer_down(peer)
 
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
+        """Send or repeat the requests of the present step. Operations that still arrive are not asked for twice."""
         state = self.state
         if self._wanted:
             state.send(peers, StartViewChange(view=self._wanted, begun=False))
@@ -79,7 +82,11 @@ class Elect(BallotElection):
     # -- leaving a view
 
     def campaign(self, *, is_invited: bool) -> None:
-        """Want the next view whose primary has a link. The views before it would only time out."""
+        """Want the next view whose primary has a link. The views before it would only time out.
+
+        A replica that the primary has invited to take over begins its own view at once. The others still hear the
+        primary, so no majority would want it.
+        """
         state = self.state
         if is_invited:
             self._begin(next_ballot(state.term, state.me, state.n))
@@ -94,7 +101,13 @@ class Elect(BallotElection):
         self._ask_all()
 
     def on_start_view_change(self, peer: ReplicaId, message: StartViewChange) -> None:
-        """Join a view change that has begun. Support one that is wanted, unless the primary lives."""
+        """Join a view change that has begun. Support one that is wanted, unless the primary lives.
+
+        Otherwise one replica with a broken link could depose a primary that works. A primary that asks for a later view
+        has resigned, and no longer counts as alive (`_on_campaign`).
+
+        A majority must want the same view. So the highest one wins, and a peer that wants a lower one is told of it.
+        """
         if message.view > self.state.term:
             self._on_campaign(peer)
         if message.begun:
@@ -151,6 +164,7 @@ class Elect(BallotElection):
         """
         state = self.state
         self._join(message.view)
+        # The choice is made once. Any majority will do, and a second choice would mix two logs in one transfer.
         if message.view != state.term or state.role is not Role.CANDIDATE or self._source is not None:
             return
         self._logs[peer] = message
@@ -163,7 +177,8 @@ class Elect(BallotElection):
         """Ask for the rest of the best log, or wait for the disk if it is complete.
 
         Say that the best log ends at 9, and this one at 5. If the view started now, operations 6 to 9, which may be
-        acknowledged writes, would be replaced by new batches.
+        acknowledged writes, would be replaced by new batches. The view starts once the save that makes this replica
+        normal (`is_synced`) is durable, so that a restart cannot lead it a second time.
         """
         state = self.state
         assert self._source is not None
@@ -173,7 +188,11 @@ class Elect(BallotElection):
             self._winning_seq = state.write_seq
 
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
-        """Send a page of operations. The view of a primary that lacks a compacted or damaged one times out (DR4)."""
+        """Send a page of operations. The primary asks for each page, so that a long log does not overflow the link.
+
+        Nothing is sent from a compacted or damaged operation on (DR4), since the view must not start with a gap. It
+        times out then, and the next replica in rotation tries.
+        """
         state, log = self.state, self.state.log
         if message.view == state.term and message.op >= log.base:
             entries = ((op, log.entry(op)) for op in range(message.op + 1, log.last + 1))
@@ -182,7 +201,10 @@ class Elect(BallotElection):
                     state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
 
     def on_new_log(self, peer: ReplicaId, message: NewLog) -> None:
-        """Store the next operation of the best log. Committed ones execute at once, and so leave the memory."""
+        """Store the next operation of the best log. Committed ones execute at once, and so leave the memory.
+
+        The log has no gaps, so an operation out of order is dropped. `ask` fetches it again.
+        """
         state = self.state
         if (message.view, peer, message.op) == (state.term, self._source, state.matched + 1):
             self._is_flowing = True
@@ -194,6 +216,7 @@ class Elect(BallotElection):
     # -- recovery
 
     def start(self) -> None:
+        """Recover after a restart. A replica that was never in a view, or has no peers, has nothing to ask."""
         state = self.state
         if state.term and state.others:
             self._stand(Role.RECOVERING, state.term)

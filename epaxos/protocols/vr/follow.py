@@ -2,6 +2,9 @@
 
 `protocol` passes on only the messages of the current view's primary. The numbers are sections of "Viewstamped
 Replication Revisited".
+
+A *view* is a term, its leader is the *primary*, and an *operation* is a log entry. The log here is known to be the
+primary's up to `matched`. In a *state transfer* the primary sends the operations after that.
 """
 
 from __future__ import annotations
@@ -23,7 +26,10 @@ class Follow:
         self.state = state
 
     def on_start_view(self, peer: ReplicaId, message: StartView) -> None:
-        """Become normal, or begin a state transfer. A repetition needs no answer: a heartbeat follows it."""
+        """Note where the view's first log ends (`goal`). Acknowledge it if it is here, or else begin a state transfer.
+
+        A repetition needs no answer: a heartbeat follows it.
+        """
         if self.state.goal is None:
             self.state.aim(message.op, message.op_view)
             self._answer(peer, message.op, 0)
@@ -36,7 +42,10 @@ class Follow:
         self._answer(peer, message.op, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
-        """Handle a heartbeat or a new commit number."""
+        """Handle a heartbeat, whose answer shows that the primary is still followed, or a new commit number (round 0).
+
+        Either is answered if it shows a gap, since the primary repeats no operation by itself.
+        """
         self._learn(message.commit)
         if message.round or message.sent > self.state.matched:
             self._answer(peer, message.sent, message.round)

@@ -1,7 +1,11 @@
 """The primary of VR, in normal operation and as the source of state transfers (4.1, 5.2 of the paper).
 
 The primary is the leader of a *view*, and the backups are its followers. A backup is *normal* once its disk has the
-whole log with which the view began. Until then it gets StartView again with each heartbeat, since that may be lost.
+whole log with which the view began. Until then it gets StartView again with each heartbeat, since that may be lost. A
+Commit of round 0 is no heartbeat: it only announces a commit.
+
+No message waits for the primary's disk (`NOTHING`). The view was durable before it started, and the primary counts its
+own copy only once that is durable.
 """
 
 from __future__ import annotations
@@ -21,12 +25,17 @@ class Lead(HistoryLeadership):
         self._start_view(self.state.others)
 
     def _start_view(self, peers: tuple[ReplicaId, ...]) -> None:
+        """Name the last operation with which the view began. If that is compacted, its view is no longer known.
+
+        The last compacted one stands in then. It is committed and later, so a backup that has it has the other too.
+        """
         state = self.state
         if peers:
             op = max(state.inherited, state.log.base)
             state.send(peers, StartView(view=state.term, op=op, op_view=state.log.term(op)), NOTHING)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
+        """An operation of an earlier view goes as NewState, which names that view. Backups compare their logs by it."""
         view, commit, op = self.state.term, self.state.commit, prev + 1
         message: Message
         if entry is None:

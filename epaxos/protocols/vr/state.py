@@ -33,6 +33,7 @@ class State(History):
         return self.synced, self.log.last
 
     def start(self, executed: int) -> None:
+        """A replica that was normal in its view has only that view's log. Any other is sure of what it has executed."""
         super().start(executed)
         self.matched = self.log.last if self.is_synced else executed
 
@@ -42,7 +43,10 @@ class State(History):
         self.matched, self.goal = self.commit, None
 
     def aim(self, op: int, op_view: int) -> None:
-        """Record the last operation of the log with which the view began. A log that has it needs no transfer."""
+        """Record the last operation of the log with which the view began.
+
+        A log that has it needs no transfer: two logs with an operation of the same number and view are equal up to it.
+        """
         self.goal = op
         if self.log.holds(op, op_view):
             self.matched = max(self.matched, op)

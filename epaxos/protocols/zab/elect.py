@@ -4,9 +4,10 @@ An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the in
 epoch is its promise to take nothing from earlier leaders. Its *current* epoch is the last one whose initial history it
 has.
 
-Looking replicas pass on the best vote that they have heard: the highest current epoch, then the highest zxid. This
-saves nothing and promises nothing. Safety rests on discovery: a majority accepts the winner's new epoch, and shows that
-it has no better history. So no history ever travels to the leader.
+A replica without a leader is *looking*. It passes on the best vote that it has heard: the highest current epoch, then
+the highest zxid. Each timeout begins a new *round* of votes. A vote is not saved, and promises nothing. Safety rests on
+*discovery*, in which the winner is the candidate: a majority accepts its new epoch, and shows that it has no better
+history. So no history ever travels to the leader.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from epaxos.protocols.zab.state import State
 
 
 def _rank(vote: Notification) -> tuple[int, ...]:
+    """Order votes. Among equal histories the preferred leader wins, which saves a hand-over. The id breaks a tie."""
     return vote.round, vote.current, vote.zxid_epoch, vote.counter, vote.preferred, vote.leader
 
 
@@ -54,6 +56,7 @@ class Elect(BallotElection):
     # -- election
 
     def campaign(self, *, is_invited: bool) -> None:
+        """A replica that the leader has invited to take over skips the votes, which fail while a leader is heard."""
         if is_invited:
             self._discover(self.state.term)
         else:
@@ -63,6 +66,7 @@ class Elect(BallotElection):
     def _own_vote(self, round_: int) -> Notification:
         state = self.state
         current, zxid_epoch, counter = state.rank
+        # After a change of the voters, one of them (`is_first`) campaigns at once, as the most likely to be up to date.
         preferred = state.preferred == state.me or (state.is_first and not state.term)
         return Notification(
             round=round_, current=current, zxid_epoch=zxid_epoch, counter=counter, preferred=preferred, leader=state.me
@@ -74,9 +78,18 @@ class Elect(BallotElection):
         self._ask_all()
 
     def on_notification(self, peer: ReplicaId, message: Notification) -> None:
-        """Adopt a better vote or a later round, unless a leader lives. A new round forgets dead candidates."""
+        """Adopt a better vote or a later round, and answer a worse vote with the own one, so that all come to agree.
+
+        Votes are ignored while a leader is heard, or one replica with a broken link could depose a leader that works.
+        A candidate ignores them too, since late ones would end its discovery.
+
+        A dead replica may have the best history. So each round starts from the own vote, and a replica that begins to
+        look takes a round in which it has not voted yet.
+        """
         state = self.state
-        if message.current >= state.term:  # a late vote from before this epoch has an earlier one
+        # A leader that votes has resigned, and no longer counts as heard. A late vote from before it led has an earlier
+        # current epoch, and shows no such thing.
+        if message.current >= state.term:
             self._on_campaign(peer)
         if self._leader_is_alive() or state.role is Role.CANDIDATE:
             return
@@ -95,7 +108,10 @@ class Elect(BallotElection):
     # -- discovery
 
     def on_follower_info(self, peer: ReplicaId, message: FollowerInfo) -> None:
-        """Propose an epoch above those of a majority. Give up one that a follower cannot accept."""
+        """Propose an epoch above the accepted ones of a majority, since each of them would refuse a lower one.
+
+        A candidate or a leader gives up if a peer has accepted a later epoch. That peer could never follow it.
+        """
         state, vote = self.state, self._vote
         if vote is not None and (vote.leader, vote.round) == (state.me, message.round):
             self._epochs[peer] = message.epoch
@@ -118,6 +134,9 @@ class Elect(BallotElection):
 
         The report waits for the epoch to be durable. Say that B reports its history to C, and forgets the epoch in a
         power cut. B could then help the old leader A to commit a write that C's history lacks.
+
+        The candidate counts as a leader that is heard, so that no new election disturbs its discovery. A leader repeats
+        NewEpoch until it has a report, so a known leader of the same epoch is kept.
         """
         state = self.state
         if message.epoch < state.term:

@@ -30,9 +30,10 @@ class Follow:
         self.state = state
 
     def on_diff(self, peer: ReplicaId, message: Diff) -> None:
-        """Accept proposals from now on, if the leader has confirmed the last zxid here.
+        """Accept proposals from now on, if the leader has the last zxid here. Acknowledge, or report again.
 
-        Acknowledge, or report again.
+        Histories with a common zxid are equal up to it, so this one is a prefix of the leader's. A late Diff for
+        another zxid says nothing about the entries after that one.
         """
         if (message.zxid_epoch, message.counter) == self.state.zxid:
             self.state.is_prefix = True
@@ -51,7 +52,10 @@ class Follow:
         state.report(peer)
 
     def on_snap(self, peer: ReplicaId, message: Snap) -> None:
-        """Report again. The engine fetches the snapshot, and the report after that gets a DIFF."""
+        """Report again, so that the leader hears this replica. The engine fetches the snapshot by itself.
+
+        The first report after that gets a Diff.
+        """
         self.state.report(peer)
 
     def on_new_leader(self, peer: ReplicaId, message: NewLeader) -> None:
@@ -63,7 +67,7 @@ class Follow:
             state.send((peer,), AckNewLeader(epoch=state.term, counter=state.log.last))
 
     def on_proposal(self, peer: ReplicaId, message: Proposal) -> None:
-        """Append the next transaction."""
+        """Append the next transaction. This history is a prefix of the leader's, so an earlier one is a duplicate."""
         state = self.state
         if self._has(peer, message.counter - 1):
             if message.counter > state.log.last:
@@ -72,7 +76,10 @@ class Follow:
             self._ack(peer, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
-        """Handle a heartbeat or a new commit counter."""
+        """Handle a heartbeat, whose answer shows that the leader is still followed, or a new commit counter (round 0).
+
+        `sent` reveals a lost proposal even if no other follows it.
+        """
         if self._has(peer, message.sent):
             self.state.commit_upto(min(message.commit, self.state.log.last))
             if message.round:

@@ -2,10 +2,14 @@
 
 An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index (`counter`) of an entry. A follower
 *reports* its last zxid. It gets the entries after that (Diff), is told to drop entries that the leader lacks (Trunc),
-or needs a snapshot (Snap). It is *synced* once it has the history with which this epoch began.
+or needs a snapshot (Snap). Until it acknowledges a Diff the leader is *probing*, and sends it no proposals, which it
+would refuse. It is *synced* once it has the *initial history*, with which this epoch began.
 
 Primary order: a leader proposes nothing before a majority has its initial history, which commits that history. Its own
 proposals then commit in the order of their counters. The engine keeps the commands of one client in FIFO order.
+
+No message waits for the leader's disk (`NOTHING`). The epoch was durable before it began to lead, and it counts its own
+copy only once that is durable.
 """
 
 from __future__ import annotations
@@ -38,11 +42,12 @@ class Lead(HistoryLeadership):
     def __init__(self, state: State) -> None:
         super().__init__(state)
         self._waiting: list[Payload] = []
-        """The batches that arrived before a majority was synced. The windows of the replicas bound them."""
+        """The batches that arrived before a majority was synced. Each replica has a limit on its open batches."""
 
     # -- synchronisation
 
     def _take_over(self) -> None:
+        """Answer the reports that came with the election. The other followers are asked with the next heartbeat."""
         state = self.state
         self._waiting = []
         for progress in self.progress.values():
@@ -52,7 +57,13 @@ class Lead(HistoryLeadership):
             self.on_ack_epoch(peer, report)
 
     def on_ack_epoch(self, peer: ReplicaId, message: AckEpoch) -> None:
-        """Synchronise a follower. After a loss, proposals wait for its answer: those in flight cause more requests."""
+        """Synchronise a follower.
+
+        Say that proposal 5 is lost, and 6 to 50 are in flight. Each of them makes the follower report 4 again. So equal
+        reports are ignored, and proposals wait for the answer to Diff. Otherwise each report would send them all anew.
+
+        No proposal is in flight at a follower's first report. If it fits, they follow at once, to save a round trip.
+        """
         state, log, progress = self.state, self.state.log, self._on_reply(peer)
         before, state.reports[peer] = state.reports.get(peer), message
         if progress.probing and message == before:
@@ -68,6 +79,9 @@ class Lead(HistoryLeadership):
 
         Diff needs the whole zxid to match. Say that the follower ends with x as entry 9 of epoch 1, and this history
         has y as entry 9 of epoch 2. If the counter were enough, the follower would keep x and execute it.
+
+        Trunc names the last entry here that is not after the follower's zxid, in counter or in epoch. If all such
+        entries are compacted, the leader cannot send what follows them, and the follower needs a snapshot.
         """
         state, log, epoch, report = self.state, self.state.log, self.state.term, self.state.reports.get(peer)
         if report is None:
@@ -85,7 +99,10 @@ class Lead(HistoryLeadership):
             state.send((peer,), Snap(epoch=epoch, counter=log.base), NOTHING)
 
     def _new_leader(self, peers: tuple[ReplicaId, ...], sent: int) -> None:
-        """Ask for the acknowledgement of the initial history, if all of it was sent."""
+        """Ask unsynced followers to acknowledge the initial history. Until they do, their copies commit nothing.
+
+        It must all have been sent, or the follower would take the rest for lost, and report again.
+        """
         state = self.state
         if sent >= state.inherited:
             state.send(self._unsynced(peers), NewLeader(epoch=state.term, counter=state.inherited), NOTHING)
@@ -107,6 +124,11 @@ class Lead(HistoryLeadership):
             self._waiting.append(payload)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
+        """Send a proposal, or else the commit counter. NewLeader follows the last entry of the initial history.
+
+        Diff, Trunc, Snap and NewLeader may be lost, so each heartbeat repeats the one that a follower waits for. Round
+        0 is no heartbeat: it only announces a commit.
+        """
         state, epoch, commit = self.state, self.state.term, self.state.commit
         if entry is not None:
             proposal = Proposal(
