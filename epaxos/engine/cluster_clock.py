@@ -34,7 +34,8 @@ BEHIND_MAX_MS: Final = 60_000
 class ClusterClock:
     """The offsets of the replicas' wall clocks from this replica's monotonic clock.
 
-    The offset of a peer stays valid while that peer is down.
+    The offset of a peer stays valid while that peer is down, since both clocks run on. So a crash does not move the
+    median.
     """
 
     def __init__(self, n: int) -> None:
@@ -48,7 +49,7 @@ class ClusterClock:
         self._own_us: int | None = None
         """This replica's own offset at the last `look`, or None before the first."""
         self._rtts_us: dict[PeerId, deque[int]] = defaultdict(lambda: deque(maxlen=8))
-        """The latest round-trip times to each peer."""
+        """The latest round-trip times to each peer. Several, since one may have queued; few, since routes change."""
         self._median_us: int | None = None
         """The offset that `in_cluster` applies, or None if it must be computed again."""
         self._agreed_us: int | None = None
@@ -94,7 +95,8 @@ class ClusterClock:
     def in_cluster(self, now: Now, version: int) -> Now:
         """Return `now` with the cluster's time and version, for the protocol.
 
-        Replicas need this time equal to a few milliseconds, so each reading is corrected by half a round trip.
+        EPaxos has all replicas order some batches at one agreed time, so they need this time equal to a few
+        milliseconds. Each reading is therefore corrected by half a round trip, the time that it has travelled.
         """
         if self._median_us is None:
             own_us = now.wall_us - now.mono_us
@@ -104,7 +106,9 @@ class ClusterClock:
             self._median_us = min(max(own_us, median_us - NOISE_US), median_us + NOISE_US)
             if len(offsets_us) >= self._majority:
                 self._agreed_us = self._median_us
-            elif self._agreed_us is not None:  # the own wall clock has jumped, and the monotonic one seldom does
+            elif self._agreed_us is not None:
+                # The own wall clock has jumped, so it must not decide alone. The last offset of a majority is likely
+                # to hold still, since the monotonic clock seldom jumps.
                 self._median_us = self._agreed_us
         return Now(now.mono_us, now.wall_us, now.mono_us + self._median_us, version, now.device_us)
 
@@ -121,7 +125,7 @@ class ClusterClock:
             return 0
         slower_ms, faster_ms = (now.mono_us + middle[0]) // 1000, (now.mono_us + middle[1]) // 1000
         time_ms = faster_ms if newest_ms - slower_ms > min(faster_ms - newest_ms, BEHIND_MAX_MS) else slower_ms
-        return min(max(time_ms, 1), TIME_MAX)
+        return min(max(time_ms, 1), TIME_MAX)  # 0 means unknown, and a batch's header holds no more
 
     def ahead_us(self, now: Now) -> int | None:
         """Return how far the wall clock here is ahead of the median, or None while that is unknown."""
@@ -138,6 +142,6 @@ class ClusterClock:
         """Return the offsets in the middle, the lower one first. They are one and the same if their number is odd."""
         theirs_us = self._offsets_us.values()
         offsets_us = sorted((now.wall_us - now.mono_us, *theirs_us) if self._votes else theirs_us)
-        if len(offsets_us) < self._majority:
+        if len(offsets_us) < self._majority:  # among fewer clocks, a wrong one could decide the time
             return None
         return offsets_us[(len(offsets_us) - 1) // 2], offsets_us[len(offsets_us) // 2]

@@ -6,6 +6,9 @@ is durable, so a crash cannot take back a vote that a peer has seen. Say that B 
 vote and replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and
 the write would be lost. Held effects leave in the order in which they were held.
 
+An *urgent* save is written at the end of its turn. A *lazy* one, whose loss is harmless, waits up to `lazy_us` to share
+the sync of another: a sync of its own would delay urgent ones. The *applied log* records what has executed here.
+
 `ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
 write batches itself (`BatchSeq`), since they also carry the engine's records and outlast an epoch. It maps each
 acknowledged write batch back to the protocol's sequence number.
@@ -93,7 +96,7 @@ class Gate:
         after = self._newest_urgent if effect.after == NEWEST else effect.after
         if after <= self._durable:
             return True
-        self._urgent = self._urgent or after > self._written
+        self._urgent = self._urgent or after > self._written  # a lazy save would delay the effect by `lazy_us`
         self._held.append((after, effect))
         return False
 
@@ -103,7 +106,10 @@ class Gate:
             yield self._held.popleft()[1]
 
     def wait(self, effect: Send, now_us: int) -> None:
-        """Hold a piggybacked message until another message leaves, at most for `limits.patience_us`."""
+        """Hold a piggybacked message until another message leaves, at most for `limits.patience_us`.
+
+        Peers seldom wait for such a message, as for the news of a commit. Sent alone, it would wake them once more.
+        """
         self.piggybacked.append(effect)
         self.leave_us = min(self.leave_us, now_us + self._linger_us)
 
@@ -155,7 +161,10 @@ class Gate:
 
 
 class Timers:
-    """The protocol's named timers. They fire in the order of their due times, and at equal times in that of `set`."""
+    """The protocol's named timers. They fire in the order of their due times, and at equal times in that of `set`.
+
+    So a simulated run repeats exactly, and the names of timers need not be comparable.
+    """
 
     def __init__(self) -> None:
         self.next_us = NEVER

@@ -3,6 +3,9 @@
 `Engine` passes in each write batch, each acknowledgement and each `PeerHealth`. `Preflight` judges a change by the
 results. The readiness check asks whether the disk or the execution here lags behind those of the peers. That only tells
 clients to go elsewhere: the replica still votes and serves.
+
+A disk is *stalled* if a write batch has waited for it for longer than `LAG_MAX_US`. A peer is *linked* while the
+connections to it are up. A learner has no lane: it *pulls* executed commands from a peer, and does not vote.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ SAMPLES: Final = 3
 FASTER: Final = 3
 """A peer is faster if its writes take this many times less. On equal disks a write lasts one sync or two."""
 STALE_US: Final = 30_000_000
-"""The time for which a measurement counts while nothing is written."""
+"""The time for which a measurement counts while nothing is written. An idle replica would stay unready otherwise."""
 _UNREPORTED: Final = ReplicaHealth()
 
 
@@ -70,6 +73,7 @@ class HealthMeter:
         """Take the report of a peer. Reports are regular, so they also time this replica's own measurements."""
         now_us = self._out.now.mono_us
         self._reports[item.peer], self.received_us[item.peer] = item.health, now_us
+        # Read leases use this: a leaseholder may return without a link to a voter whose disk is stalled.
         (self._peers.stalled.add if item.health.is_disk_stalled else self._peers.stalled.discard)(item.peer)
         most = self.most_executed()
         self._lags[self._peers.me].measure(now_us, self._applier.commands, most)
@@ -122,11 +126,15 @@ class HealthMeter:
     def disk_lag_us(self, now_us: int) -> int:
         """Return the time of a write here if the disk is slow and a majority of the voters has faster ones, or 0."""
         reports = (self.report(peer) for peer in self._peers.linked.intersection(self._peers.lanes))
+        # A stalled peer still reports the times of the writes that it completed before, so it would seem fast.
         others_us = [each.write_us for each in reports if each.write_us is not None and not each.is_disk_stalled]
         return self.write_times.lag_us(others_us, quorums(self._epoch_log.current.configuration.n).majority, now_us)
 
     def commands_behind(self, now_us: int) -> int:
-        """Return by how many commands another voter is ahead, or 0 if this replica counts as caught up."""
+        """Return by how many commands another voter is ahead, or 0 if this replica counts as caught up.
+
+        Under load some voter is always ahead. So the lag counts in time, with an allowance for the longest round trip.
+        """
         is_close = self.lag(self._peers.me).is_small(now_us, max(self._peers.rtts_us.values(), default=0), None)
         return 0 if is_close else self.most_executed() - self._applier.commands
 
@@ -165,6 +173,7 @@ class WriteTimes:
         Say that the disks of all three replicas take a second. If each called itself unready, a load balancer would
         have no replica left, and clients would gain nothing elsewhere. So a disk lags only beside enough faster ones.
         """
+        # The fastest write here is compared with the slowest of each peer, so that a single stall changes nothing.
         took_us = min(self._took_us) if len(self._took_us) == SAMPLES else 0
         if took_us <= SLOW_US or now_us - self._measured_us > STALE_US:
             return 0

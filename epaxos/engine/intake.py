@@ -2,6 +2,10 @@
 
 `Engine` passes in every `Submit`, and the reports about the disk. A command that is rejected here was not proposed, so
 it has certainly not been applied.
+
+The *backlog* is the size of the writes that wait for the disk. At 100 % the store fails, so load is shed well before. A
+*barrier* is a command that conflicts with every other. A *session* numbers a client's commands, so that a retry takes
+effect once.
 """
 
 from __future__ import annotations
@@ -71,7 +75,11 @@ class Intake:
         self.no_room = refusal(item) if is_full else None
 
     def request(self, request: Submit) -> None:
-        """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve."""
+        """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve.
+
+        A replica whose state is discarded executes nothing, so no reply would come. A learner, which has no lane,
+        cannot propose, but has a state to read.
+        """
         if not self._checkpoints.has_state:
             request.waiter.fail(0, request.count, no_state())
         elif isinstance(request, StaleRead):
@@ -86,7 +94,9 @@ class Intake:
 
         While the disk is full, only reads, barriers and submissions without a client are queued. A barrier may be the
         checkpoint or the change of members that frees space. A submission without a client cleans up what a client has
-        left behind. Under memory pressure, `MemoryPressure.passes` selects the commands.
+        left behind. While any replica is at its memory limit, only commands that need no more memory are queued, such
+        as reads and deletes: once a write is proposed, no replica can refuse it. The rule of a full disk goes first,
+        since it refuses deletes too.
         """
         if self.backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self.backlog_percent} % of the backlog that it can take"

@@ -23,7 +23,11 @@ class Output:
         self.turn = Turn()
 
     def send(self, peers: tuple[PeerId, ...], message: Message) -> None:
-        """Send a message in this turn, without waiting for the disk. It is dropped if the cluster version lacks it."""
+        """Send a message in this turn, without waiting for the disk. It is dropped if the cluster version lacks it.
+
+        Some member may then run an older release, which does not know the message. Since no sync is awaited, the
+        message must reveal nothing that a crash could take back.
+        """
         if message.since <= self.now.version:
             self.turn.sends.append((peers, message))
 
@@ -40,5 +44,5 @@ class Output:
 
     @property
     def durable(self) -> int:
-        """The number of the last SCC whose applied record is durable."""
+        """The number of the last SCC, a group of batches that execute together, whose execution is on the disk."""
         return self.gate.delivered >> SCC_BITS

@@ -21,11 +21,12 @@ from epaxos.protocols.interface import NEVER
 LOOK_US: Final = 1_000_000
 """The time between two searches for expired keys, while some key has an expiry time."""
 AGAIN_US: Final = 20_000
-"""The shortest time between two removals."""
+"""The shortest time between two removals. Each holds up other commands, so many expired keys go in spaced steps."""
 WAIT_US: Final = 60_000_000
-"""The deadline of a removal, counted from its submission."""
+"""The deadline of a removal, counted from its submission. After it, the keys may be proposed again."""
 UNDER_WAY_MAX: Final = 8
-"""The most removals without an outcome. So distant replicas remove more keys a second than one round trip allows."""
+"""The most removals without an outcome. With one, a long round trip would limit the rate of removal. Without a bound,
+they would pile up while no quorum answers."""
 
 
 class ActiveExpiry(Sleeper):
@@ -48,16 +49,22 @@ class ActiveExpiry(Sleeper):
         """The earliest time of the next removal."""
 
     def enter(self, lane: ReplicaId | None, n: int) -> None:
-        """Begin an epoch of `n` voters. A learner removes nothing."""
+        """Begin an epoch of `n` voters, of which this one is number `lane`. A learner has no lane, and cannot propose.
+
+        The machine shares the expired keys out by lane, so that not every voter proposes the same removal.
+        """
         self._me, self._n = lane, n
 
     def follow(self, now_us: int) -> None:
-        """Resume the search if it rests, and the commands that just executed have given a key an expiry time."""
+        """Resume the search if it rests, and the commands that just executed have given a key an expiry time.
+
+        While a removal is under way, `ended` resumes it. Doing so here would get round `UNDER_WAY_MAX`.
+        """
         if self.wake_us == NEVER and self._removals == 0 and self._machine.has_expires():
             self.wake_us = now_us + LOOK_US
 
     def step(self, now_us: int, time_ms: int) -> Submit | None:
-        """Return the next removal, if one is due at this time of the cluster."""
+        """Return the next removal, if one is due at this time of the cluster. With the time 0 none is."""
         self.wake_us = now_us + LOOK_US if self._machine.has_expires() else NEVER
         command = None
         if time_ms and self._me is not None:
@@ -89,5 +96,5 @@ class _Removal:
         self._active_expiry.ended(self._command, 0)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """As `Waiter.fail`. A later search finds the keys that are left, and proposes them again."""
+        """As `Waiter.fail`. A later search proposes the keys again. It pauses first, since the cause may last."""
         self._active_expiry.ended(self._command, LOOK_US)

@@ -2,6 +2,10 @@
 
 `ProtocolRunner` calls it for logged batches and unlogged reads, and `StaleReads` for stale reads. Afterwards the slices
 of a logged or unlogged batch have no waiter, so that a deadline cannot give a command a second outcome.
+
+A *slice* is the part of one submission that is in a batch, and its *waiter* takes the outcomes. A *span* is a run of
+commands whose replies the waiter gets as one buffer. A batch with *engine entries* has commands of sessions, or others
+that the engine handles itself.
 """
 
 from __future__ import annotations
@@ -47,7 +51,10 @@ class Replies:
         self._answer(proposed.slices, proposed.batch, self._applier.read)
 
     def read_stale(self, proposed: ProposedBatch) -> None:
-        """Answer the one slice of a batch of stale reads. Expired keys count as absent. Raises as `apply`."""
+        """Answer the one slice of a batch of stale reads. Raises as `apply`.
+
+        Expired keys count as absent. A stale read must work without a quorum, so it is not queued again as a write.
+        """
         (slice_,), batch = proposed.slices, proposed.batch
         try:
             (data,) = self._applier.read(batch, [slice_.count])
@@ -66,12 +73,13 @@ class Replies:
     def _answer(
         self, slices: list[CommandSlice], batch: Batch, apply: Callable[[Batch, list[int]], list[bytes]]
     ) -> None:
-        """Run a batch without engine entries through `run`, and give each slice its replies."""
+        """Run a batch without engine entries through `apply`, and give each slice its replies."""
         spans = list(map(CommandSlice.spans, slices))
         counts: list[int] = []
         for _, of_slice in spans:
             counts += of_slice
-        # Only separate replies can be withheld. Reads of one key need none: all or none of them find it expired.
+        # A read that would overtake one of an expired key is withheld, which takes a separate reply for each command.
+        # That is slower, and needless if each read has one key: all reads of that key find it expired, or none.
         is_apart = self._applier.has_expires() and may_overtake(batch.data, HEADER.size)
         try:
             replies = apply(batch, [1] * sum(counts) if is_apart else counts)
@@ -158,7 +166,10 @@ class _Keys:
 
 
 def _overtakes(batch: Batch, number: int, requeued: _Keys | None) -> bool:
-    """True if that command of the batch only reads, and one of its keys is among `requeued`."""
+    """True if that command of the batch only reads, and one of its keys is among `requeued`.
+
+    A command that writes has taken effect. Queued again, it would do so twice.
+    """
     if requeued is None:
         return False
     read = footprint(_command(batch, number))
@@ -173,6 +184,9 @@ def _command(batch: Batch, number: int) -> bytes:
 
 
 def _fail_unknown(slices: Sequence[CommandSlice]) -> None:
-    """Tell these waiters that the state machine has raised. They are no longer among those that `shut` tells."""
+    """Tell these waiters that the state machine has raised. Other replicas may still apply their commands.
+
+    The batch is no longer in flight, so the shutdown that follows would not tell them.
+    """
     for slice_ in slices:
         slice_.fail(Unknown("the state machine raised on a command of the same batch"))
