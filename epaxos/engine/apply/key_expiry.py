@@ -33,7 +33,7 @@ class ActiveExpiry(Sleeper):
     """Asks the state machine for expired keys, and paces the commands that remove them."""
 
     def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:
-        """A removal has keys of `most_bytes` at most."""
+        """A removal has entries of `most_bytes` at most."""
         self.wake_us = 0
         """The time at which to call `step` next, or NEVER."""
         self._me: ReplicaId | None = None

@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from epaxos.command import Command, whole
+from epaxos.command import ENTRY, Command, whole
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import Clock, Submit, Version
 from epaxos.errors import Rejected, Unknown
@@ -214,6 +214,13 @@ def test_keys_that_nobody_touches_are_removed_in_the_background(protocol: str) -
     cluster.restart(2)
     cluster.heal(15_000_000)
     assert len({b"".join(state) for state in cluster.states()}) == 1
+
+
+def test_a_removal_of_short_keys_fits_the_smallest_batch() -> None:
+    cluster = Cluster("epaxos")
+    cluster.ask(0, *(each for key in range(300) for each in (set_(f"{key}", "v"), command(f"pexpire {key} 1500"))))
+    removal = cluster.sites[0].machine.removal(10**9, 0, 1, 2048, ())
+    assert 2000 < sum(ENTRY.size + len(entry.key) for entry in removal) <= 2048
 
 
 def test_a_renewed_lifetime_survives_a_removal_under_way() -> None:
