@@ -174,5 +174,5 @@ class Schedule(Sleeper):
         after_bytes = self._applier.logged_bytes - manifest.positions[-1].logged_bytes
         if after_bytes <= max(self._limits.checkpoint_bytes, manifest.size_bytes // STALE_SHARE):
             return False
-        self.is_wanted = not self._snapshots.is_busy
+        self.is_wanted |= not self._snapshots.is_busy
         return self.is_wanted or self._snapshots.is_writing or manifest is not self._snapshots.manifest
