@@ -57,7 +57,7 @@ cdef enum:
 
 
 cdef struct Spec:
-    uint64_t name
+    uint64_t name, name_end  # its first and its last eight letters
     Py_ssize_t name_bytes
     int shape
     int arity
@@ -79,17 +79,23 @@ cdef inline uint64_t name_word(const unsigned char *name, Py_ssize_t size) noexc
     return word | <uint64_t>0x2020202020202020
 
 
+cdef inline uint64_t end_word(const unsigned char *name, Py_ssize_t size) noexcept nogil:
+    """The last eight letters of a longer name, or 0."""
+    return name_word(name + size - 8, 8) if size > 8 else 0
+
+
 cdef int fill_specs() except -1:
     global spec_count
     cdef bytes name, constant
     for name, spec in sorted(TABLE.items(), key=lambda row: row[0] not in (b"get", b"set", b"incr")):  # search order
         is_plain = spec.shape in (KEY, KEY_VALUE, KEYS, PAIRS) or (spec.shape == ARGS and spec.keys == ONE)
-        if not is_plain or spec.subcommands or len(name) > 8 or not name.isalpha():
+        if not is_plain or spec.subcommands or len(name) > 16 or not name.isalpha():
             continue
         constant = spec.payload
         if spec_count == MAX_SPECS or len(constant) > MAX_CONSTANT:
             raise ValueError(f"the command {spec.name} does not fit the compiled table")
-        specs[spec_count].name = name_word(<const unsigned char *>PyBytes_AS_STRING(name), len(name))
+        specs[spec_count].name = name_word(<const unsigned char *>PyBytes_AS_STRING(name), min(len(name), 8))
+        specs[spec_count].name_end = end_word(<const unsigned char *>PyBytes_AS_STRING(name), len(name))
         specs[spec_count].name_bytes = len(name)
         specs[spec_count].shape = int(spec.shape)
         specs[spec_count].arity = spec.arity
@@ -119,13 +125,10 @@ cdef struct Place:
 
 cdef const Spec *find(const Arg *args, Py_ssize_t count) noexcept nogil:
     """The plain command that these words are, or NULL: then Python knows what they are."""
-    cdef uint64_t name
+    cdef uint64_t name = name_word(args[0].at, min(args[0].size, 8)), name_end = end_word(args[0].at, args[0].size)
     cdef int i
-    if args[0].size > 8:
-        return NULL
-    name = name_word(args[0].at, args[0].size)
     for i in range(spec_count):
-        if specs[i].name == name and specs[i].name_bytes == args[0].size:
+        if specs[i].name == name and specs[i].name_end == name_end and specs[i].name_bytes == args[0].size:
             if specs[i].shape == ARGS:
                 return &specs[i] if count == specs[i].arity or 0 < -specs[i].arity <= count else NULL
             if specs[i].shape == KEY:

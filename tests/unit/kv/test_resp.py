@@ -497,3 +497,10 @@ def test_the_versions_pack_every_command_alike(limits: ParseLimits) -> None:
     for words in commands:
         found = [parse(request(*words), SECRET, limits).items[0] for parse in VERSIONS.values()]
         assert len({getattr(item, "first", None) or repr(item) for item in found}) == 1, words
+
+
+@pytest.mark.parametrize("name", [b"pExpireTime", b"pexpiretimx", b"pexpiretim", b"pexpireetime", b"xexpiretime", b""])
+def test_the_versions_read_all_of_a_long_name(name: bytes) -> None:
+    (item,), *others = (parse(request(name, b"k"), SECRET, LIMITS).items for parse in VERSIONS.values())
+    assert isinstance(item, Packed) == (name.lower() == b"pexpiretime")
+    assert all(each == [item] for each in others)
