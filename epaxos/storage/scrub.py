@@ -63,6 +63,8 @@ class Scrub:
         """The key at which the next step begins."""
         self._misses = 0
         self._fd = -1
+        self._buffer = mmap.mmap(-1, mmap.PAGESIZE)
+        """Aligned memory, as O_DIRECT needs. Mapping it anew for each read would hold up the other threads."""
         self._format = _FORMATS[0]
         self._page_bytes = mmap.PAGESIZE
         self._pages = 2
@@ -171,9 +173,11 @@ class Scrub:
         """Return bytes from the start of a page, or fewer if the file ends or the disk cannot read them."""
         whole_bytes = -(-size_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
         self.read_bytes += whole_bytes
-        with mmap.mmap(-1, whole_bytes) as buffer:  # O_DIRECT needs an aligned one
+        if len(self._buffer) < whole_bytes:
+            self._buffer = mmap.mmap(-1, whole_bytes)
+        with memoryview(self._buffer)[:whole_bytes] as buffer:
             try:
-                return buffer[: min(size_bytes, os.preadv(self._fd, [buffer], number * self._page_bytes))]
+                return self._buffer[: min(size_bytes, os.preadv(self._fd, [buffer], number * self._page_bytes))]
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
