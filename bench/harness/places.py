@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -42,9 +42,17 @@ def in_words(backend: str) -> str:
     }.get(backend, f"links by {backend}")
 
 
-def about_tcp() -> str:
-    """Return a sentence that names the congestion control of a lab. With loss it can change a latency tenfold."""
+def choose_tcp(lab: Lab, *, is_clean: bool) -> str:
+    """Set the congestion control of a lab, and return a sentence that names it.
+
+    With loss it can change a latency tenfold, so the machine's setting is the user's choice. Clean links get CUBIC, the
+    default of Linux. BBR would hold back a busy link every ten seconds, to measure its round trip.
+    """
     name = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text(encoding="ascii").strip()
+    if is_clean:
+        with suppress(LabError):  # the kernel may lack it
+            lab.use_congestion_control("cubic")
+            name = "cubic"
     return f"TCP's congestion control is {name}."
 
 

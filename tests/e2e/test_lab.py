@@ -321,3 +321,14 @@ def test_a_link_that_cannot_be_is_refused_and_nothing_changes(
     with pytest.raises(ConfigError, match=why):
         lab.change(way, words)
     assert find(NAME).state.links == lab.state.original()
+
+
+def test_both_ends_of_a_connection_get_the_congestion_control_of_the_lab(lab: Lab) -> None:
+    lab.use_congestion_control("reno")
+    with lab.socket_in("A") as listener, lab.socket_in("B") as caller:
+        listener.bind((lab.state.address("A"), 0))
+        listener.listen()
+        caller.connect(listener.getsockname())
+        with listener.accept()[0] as called:
+            for end in (caller, called):
+                assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"reno"

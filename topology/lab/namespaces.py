@@ -24,10 +24,10 @@ class LabError(EpaxosError):
     """The lab cannot be set up or used. The message says what is missing."""
 
 
-def batch(tool: str, lines: Sequence[str], *, namespace: str | None = None) -> None:
-    """Run `ip` or `tc` once for all `lines`, in a namespace if one is named. Raises LabError with its output."""
+def batch(tool: str, lines: Sequence[str], *, namespace: str | None = None) -> str:
+    """Run `ip` or `tc` once for all `lines`, in a namespace if one is named. Return its output, or raise LabError."""
     if not lines:
-        return
+        return ""
     for command in (tool, "setpriv"):
         if shutil.which(command) is None:
             raise LabError(f"the command {command} is missing (Debian: apt-get install {_PACKAGES})")
@@ -39,6 +39,7 @@ def batch(tool: str, lines: Sequence[str], *, namespace: str | None = None) -> N
     done = subprocess.run(words, input="\n".join(lines) + "\n", capture_output=True, text=True, check=False)
     if done.returncode:
         raise LabError(f"{tool}: {(done.stderr or done.stdout).strip()}")
+    return done.stdout
 
 
 def existing(prefix: str) -> list[str]:

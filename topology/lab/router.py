@@ -4,7 +4,8 @@ Packets of one direction keep their order despite jitter, unless the link has `r
 has `QUEUE_MAX` others in flight, as in the queue of a real router.
 
 Waking up costs more than moving a packet. So a bare TCP acknowledgement that is due waits a little for a wake-up that
-another packet causes. No other packet waits, and none arrives early.
+another packet causes. With many packets in flight, the router wakes only every `TICK_S`, so each may arrive up to two
+ticks late. None arrives early.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import struct
 import sys
 from pathlib import Path
 from random import Random
-from time import monotonic_ns
+from time import monotonic_ns, sleep
 from typing import Final
 
 from epaxos.topology.lab import state as lab_state
@@ -30,6 +31,9 @@ from epaxos.topology.lab.state import State
 QUEUE_MAX: Final = 20_000
 ACK_SLACK_PERCENT: Final = 4
 """A bare acknowledgement may arrive late by this share of its link's delay. A full TCP window then opens as late."""
+MANY: Final = 256
+"""The packets in flight from which on the router goes by ticks: some 4,000 a second between five regions."""
+TICK_S: Final = 0.000_7
 MTU: Final = 1_500
 DEVICE: Final = "tun0"
 _PACKET_BYTES: Final = 65_536
@@ -97,11 +101,14 @@ class Router:
 
     def step(self, patience_s: float) -> None:
         """Wait until a packet arrives or must leave, then deliver all that are due."""
+        is_ticking = len(self._under_way) >= MANY
+        if is_ticking:
+            sleep(TICK_S)
         if self._alarms:
             patience_s = min(patience_s, max(0.0, (self._alarms[0][0] - monotonic_ns()) / 1e9))
         readable, _, _ = select.select(self._devices, [], [], patience_s)
         for device in readable:
-            self._take(self._devices.index(device), device)
+            self._take(self._devices.index(device), device, all_=is_ticking)
         self._deliver()
 
     def follow(self, state: State) -> None:
@@ -109,15 +116,15 @@ class Router:
         for (a, b), link in state.links.items():
             self._ways[state.sites.index(a)][state.sites.index(b)].follow(link)
 
-    def _take(self, source: int, device: int) -> None:
-        """Read one packet, and more only after a full one: a read in vain is costly, and `select` reports the rest."""
+    def _take(self, source: int, device: int, *, all_: bool) -> None:
+        """Read all packets, or only up to one that is not full: a read in vain is costly, and `select` reports more."""
         for _ in range(_READS_MAX):
             try:
                 packet = os.read(device, _PACKET_BYTES)
             except BlockingIOError:
                 return
             self._queue(source, packet)
-            if len(packet) < MTU:
+            if len(packet) < MTU and not all_:
                 return
 
     def _queue(self, source: int, packet: bytes) -> None:

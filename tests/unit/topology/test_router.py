@@ -86,6 +86,15 @@ def test_other_packets_than_bare_acknowledgements_arrive_on_time(bench: Bench, s
     assert bench.wake() == (DELAY_US, [sent, sent])
 
 
+def test_many_packets_in_flight_share_their_wake_ups(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(router, "MANY", 3)
+    monkeypatch.setattr(router, "sleep", lambda s: setattr(bench, "now_ns", bench.now_ns + round(s * 1e9)))
+    for at_us in (0, 100, 200):
+        bench.send(at_us, packet(b"x"))
+    bench.now_ns = (DELAY_US - 100) * 1_000
+    assert bench.wake() == (DELAY_US - 100 + round(router.TICK_S * 1e6), [packet(b"x")] * 3)
+
+
 def test_an_acknowledgement_shares_the_wake_up_of_later_data_and_keeps_its_place(bench: Bench) -> None:
     bench.send(0, packet())
     bench.send(SLACK_US // 2, packet(b"x"))
