@@ -81,6 +81,22 @@ _ROWS: Final = (
         ),
     ),
     (
+        "paxos/a-damaged-proposer",
+        "paxos-leads-two-who-wait",
+        "a leader counts on followers that all wait for an entry which it cannot read",
+        ("protocols.leader.leadership", "len(waiting) > 1 or ", ""),
+    ),
+    (
+        "paxos/a-damaged-proposer",
+        "paxos-preempts-for-damage",
+        "an acceptor that cannot read a vote preempts a proposer that would win without it",
+        (
+            "protocols.paxos.elect",
+            "self._shorten_timeout(self.state.election_us() // 2)",
+            "self.campaign(is_invited=False)",
+        ),
+    ),
+    (
         "vr/a-damaged-operation",
         "vr-stopped-by-a-new-primary",
         "a replica stops when a new primary asks for an operation whose record is damaged",
