@@ -82,9 +82,9 @@ _ROWS: Final = (
     ),
     (
         "paxos/a-damaged-proposer",
-        "paxos-leads-two-who-wait",
+        "paxos-leads-those-who-wait",
         "a leader counts on followers that all wait for an entry which it cannot read",
-        ("protocols.leader.leadership", "len(waiting) > 1 or ", ""),
+        ("protocols.leader.leadership", "can_elect or ", ""),
     ),
     (
         "paxos/a-damaged-proposer",
@@ -95,6 +95,12 @@ _ROWS: Final = (
             "self._shorten_timeout(self.state.election_us() // 2)",
             "self.campaign(is_invited=False)",
         ),
+    ),
+    (
+        "paxos/a-damaged-leader-stays",
+        "paxos-resigns-without-a-successor",
+        "a leader with a damaged entry resigns although its followers cannot elect another",
+        ("protocols.leader.leadership", "can_elect or ", "True or "),
     ),
     (
         "vr/a-damaged-operation",
