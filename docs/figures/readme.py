@@ -35,7 +35,7 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
         f" load is {latency.rates[0]:.0f} commands/s: {latency.cells[0]['about']}."
     )
     rows = [
-        ["a write, p99", *_latencies(latency, "writes", "p99")],
+        ["a write, median", *_latencies(latency, "writes", "p50")],
         ["a read, median / p99", *_latencies(latency, "reads", "p50", "p99")],
         [f"a local read (YCSB B, {local.rates[0]:.0f}/s), median / p99", *_latencies(local, "reads", "p50", "p99")],
     ]
@@ -48,8 +48,6 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     rows = [
         rate("writes/s, 256 clients", "256 clients, one command each"),
         rate("writes/s, 3,000 pipelined", "3 000 in flight"),
-        rate("linearizable reads/s, 3,000 pipelined", "GET, 3 000 in flight"),
-        ["a lone write, median ms", *(ms(medians["one command", system]["p50"]) for system in _SYSTEMS)],
     ]
     yield Table(["three replicas on the loopback, 16-byte values, no conflicts", *head], rows, 1)
 
