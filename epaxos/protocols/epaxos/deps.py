@@ -14,10 +14,14 @@ either order. Reads in the log are registered too. Otherwise a later write would
 see two writes in opposite orders.
 
 **An instance stays in the index after it executes or becomes a NOP** (D3). Another replica may not have executed it
-yet, and would run a later command first. Recovery relies on it too. Say that B submits y, drops it once it is a NOP,
-and then agrees with A's x, which A decides. A recovery of x that finds y at E reasons: "B had y first, so B cannot have
-agreed with x", and drops a write that a client was told of (S45). Only `garbage_collect` removes ids: those up to a low
-watermark, which the caller names in their place. The memory is 2n words for every key named since.
+yet, and would run a later command first. Recovery relies on it too. Say that B proposes y, which reaches only E, and
+becomes a NOP without E's knowledge. B drops y, and acknowledges A's conflicting x without naming y. A decides x on the
+fast path, and A and B fall silent. A recovery of x finds y at E, and neither names the other. It reasons: "B had y
+first and would have named it, so x had no fast quorum", and drops a write that a client was told of (S45).
+
+Only `garbage_collect` removes ids: those up to a *low watermark*, a vector of instances that a majority has in its
+snapshots. That is safe because the caller joins the watermark into every `initDep` and acknowledgement, which so still
+name those ids (D6). The memory is 2n words for every key named since.
 
 `PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
@@ -95,6 +99,7 @@ class PyConflictIndex:
         """Return the conflicts of `batch` without registering it. The entry of `skip_lane` is 0.
 
         So is an entry up to the low watermark: those ids are garbage-collected, even if `tidy` has not reached them.
+        The caller adds the watermark to the dependencies, and that covers them.
         """
         columns = [[0] * self._n, self._whole[0]]
         for hash_, _, _, _, flags in walk(batch.data, HEADER.size):
