@@ -103,6 +103,12 @@ _ROWS: Final = (
         ("protocols.leader.leadership", "can_elect or ", "True or "),
     ),
     (
+        "raft/a-repair-across-an-epoch",
+        "repaired-by-an-epoch-that-has-ended",
+        "a repair ends although the protocol of an ended epoch has never stored its compaction",
+        ("engine.snapshot.repair", "if not self._is_garbage(key):", "if scc == NEVER and not self._is_garbage(key):"),
+    ),
+    (
         "vr/a-damaged-operation",
         "vr-stopped-by-a-new-primary",
         "a replica stops when a new primary asks for an operation whose record is damaged",

@@ -116,9 +116,11 @@ class Repair(Sleeper):
         self._transfer.tidy(now_us)  # this compacts; an idle replica would not do so by itself
         # A repair ends once its compaction is durable, or once the record has been written again or deleted.
         for key, scc in list(self.pending.items()):
-            if scc == NEVER and self._is_garbage(key):
+            if not self._is_garbage(key):  # it may have been, in an epoch that has ended before storing that
+                self.pending[key] = NEVER
+            elif scc == NEVER:
                 self.pending[key] = self._applier.sccs + 1
-            elif scc <= self._out.durable or not is_spoiled(self._epoch_log.log, key):
+            if self.pending[key] <= self._out.durable or not is_spoiled(self._epoch_log.log, key):
                 self._end(key)
         self.wake_us = now_us + STEP_US if self.pending else NEVER
         if not self.pending:
@@ -209,7 +211,7 @@ class Repair(Sleeper):
 
         def covers(position: CheckpointPosition) -> bool:
             its_epoch, low = epoch_log.at(position.sccs).number, position.low_watermark
-            if number != epoch_log.current.number or its_epoch != number:
+            if number != epoch_log.current.number or its_epoch != number or epoch_log.is_leaving:
                 return its_epoch > number  # the protocol of a closed epoch compacts nothing: its records go together
             return id_.slot <= (low if isinstance(low, int) else low[id_.lane])
 

@@ -247,7 +247,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="repaired-while-needed",
         story="a repair ends while its record is still needed, so the next start reads the damaged record",
-        edits=(("epaxos.engine.snapshot.repair", "if scc == NEVER and self._is_garbage(key):", "if scc == NEVER:"),),
+        edits=(("epaxos.engine.snapshot.repair", "if not self._is_garbage(key):", "if False:"),),
         invariant="repairs",
         n=3,
         needs=(DAMAGE,),
