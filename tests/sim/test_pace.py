@@ -111,8 +111,16 @@ def test_lossy_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
 def test_pings_that_wait_behind_the_load_are_not_taken_for_jitter():
     bench = cluster()
     for waited_us in range(80_000, 280_000, 20_000):
-        bench.nodes[0].engine.admission.measured(bench.now_us, MATRIX.index("OR"), 60_000 + waited_us)
+        bench.nodes[0].engine.admission.measured(MATRIX.index("OR"), 60_000 + waited_us)
     assert load(bench, 150, 2)[-1][0] > 20_000
+
+
+def test_a_steady_delay_is_not_taken_for_load():
+    one = pace.Pace(near_us=5_000, burst=4)
+    for at in range(90):
+        one.closed(closed_us := 40_000 * at)
+        one.decided(closed_us + (147_000 + at % 3 * 400 if at else 137_000), closed_us, "hot")
+        assert one.interval_us < 10_000
 
 
 def test_the_pace_outlasts_an_epoch():
@@ -143,9 +151,9 @@ BROKEN = {
         (_PACE, "each[len(each) // 16]", "each[len(each) // 4]"),
         lambda _: test_pings_that_wait_behind_the_load_are_not_taken_for_jitter(),
     ),
-    "pace-takes-a-detour-for-load": (
-        (_PACE, "self._fastest_us, self._fastest_now_us, self._links_changed_us = {}, {}, now_us", "pass"),
-        lambda _: test_the_longer_way_round_a_dead_peer_is_not_taken_for_load("OR"),
+    "pace-takes-a-steady-delay-for-load": (
+        (_PACE, ", upper_us - lower_us - MARGIN_US)", ")"),
+        lambda _: test_a_steady_delay_is_not_taken_for_load(),
     ),
     "pace-holds-a-lone-command": (
         ("epaxos.engine.batching.admission", "queue.bytes), self.paced_until_us", "queue.bytes), self.pace.next_us"),
