@@ -34,13 +34,14 @@ class Stage(Enum):
     CLOSED = auto()  # the old revisions are closed, and the new ones wait until a majority holds a snapshot
     SWITCHING = auto()  # a switch is being proposed
     RESTING = auto()  # the snapshot for a switch has failed, and the next attempt waits
-    STOPPING = auto()  # a clean stop begins, or begins again since calls have come after its snapshot
+    LISTENING = auto()  # a clean stop is announced, and it learns who else stops
+    STOPPING = auto()  # the stop begins, or begins again since calls have come after its snapshot
     DRAINING = auto()  # it waits for the calls that are under way
     SAVING = auto()  # it waits until a majority holds its snapshot
     STOPPED = auto()  # it has done what it could
 
 
-_STOPPING: Final = (Stage.STOPPING, Stage.DRAINING, Stage.SAVING)
+_STOPPING: Final = (Stage.LISTENING, Stage.STOPPING, Stage.DRAINING, Stage.SAVING)
 
 
 class Ask(Enum):
@@ -157,7 +158,7 @@ class Deploy:
 
     def stop(self, facts: Facts) -> None:
         """Begin to have a majority save all calls so far."""
-        self._enter(Stage.STOPPING)
+        self._enter(Stage.LISTENING)
         self._incarnation, self.began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
         self._began_s, self._deadline_s = facts.now_s, facts.now_s + STALL_S
 
@@ -169,7 +170,9 @@ class Deploy:
         """Take the outcome of the last request."""
         request, self._request = self._request, None
         self._has_asked = is_applied and request is Ask.CHECKPOINT and self.awaited > 0
-        if self.stage is Stage.DRAINING:
+        if self.stage is Stage.LISTENING and request is Ask.BARRIER:
+            self._enter(Stage.STOPPING)
+        elif self.stage is Stage.DRAINING:
             self._has_drained = is_applied
         elif self.stage in (Stage.CLOSED, Stage.SWITCHING) and not is_applied:
             self._enter(Stage.OPEN)
@@ -232,7 +235,15 @@ class Deploy:
         return self._switch if self.stage is Stage.SWITCHING else None
 
     def _step_stop(self, facts: Facts, is_saved: bool) -> Ask | None:
-        """While the others go on, calls keep coming, and one snapshot is all that is of use. Else they hold them."""
+        """While the others go on, calls keep coming, and one snapshot is all that is of use. Else they hold them.
+
+        A stop takes a round trip even if it needs no snapshot. Suppose that VA and IR stop together, with all calls
+        saved, while one of CA is on its way. Each would count on the other to go on, and no majority would save it.
+        """
+        if self.stage is Stage.LISTENING:
+            if is_on_disk(facts, is_saved) and not facts.is_closing:
+                return Ask.BARRIER
+            self._enter(Stage.STOPPING)
         if self.stage is Stage.STOPPING:
             self._has_drained = False
         if self.stage in (Stage.STOPPING, Stage.DRAINING):
