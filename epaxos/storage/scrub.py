@@ -64,7 +64,7 @@ class Scrub:
         self._misses = 0
         self._fd = -1
         self._buffer = mmap.mmap(-1, mmap.PAGESIZE)
-        """Aligned memory, as O_DIRECT needs. Mapping it anew for each read would hold up the other threads."""
+        """Aligned memory, as O_DIRECT needs. It grows to the largest read."""
         self._format = _FORMATS[0]
         self._page_bytes = mmap.PAGESIZE
         self._pages = 2
