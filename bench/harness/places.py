@@ -42,18 +42,23 @@ def in_words(backend: str) -> str:
     }.get(backend, f"links by {backend}")
 
 
+def about_tcp(name: str = "") -> str:
+    """Return a sentence that names a congestion control, by default that of the machine."""
+    name = name or Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text(encoding="ascii").strip()
+    return f"TCP's congestion control is {name}."
+
+
 def choose_tcp(lab: Lab, *, is_clean: bool) -> str:
     """Set the congestion control of a lab, and return a sentence that names it.
 
     With loss it can change a latency tenfold, so the machine's setting is the user's choice. Clean links get CUBIC, the
     default of Linux. BBR would hold back a busy link every ten seconds, to measure its round trip.
     """
-    name = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text(encoding="ascii").strip()
     if is_clean:
         with suppress(LabError):  # the kernel may lack it
             lab.use_congestion_control("cubic")
-            name = "cubic"
-    return f"TCP's congestion control is {name}."
+            return about_tcp("cubic")
+    return about_tcp()
 
 
 @contextmanager

@@ -132,7 +132,7 @@ def number_option(flag: str, name: str, default: float, text: str, kind: Amount 
 @click.option("--set", "overrides", multiple=True, metavar="limits.KEY=VALUE", help="Change a limit of the replicas.")
 @click.option("--seed", default=1, show_default=True, help="Seed of the faults and the load.")
 def soak(sites: str, faults: str, **chosen: Any) -> SoakOptions:
-    """Run replicas on emulated regions through freezes, partitions, slow links, kills, absences and member changes.
+    """Run replicas on emulated regions through freezes, partitions, slow links, kills, damage and member changes.
 
     Native clients use a lock, all data types, and values of up to 800 kB. The run checks linearizability, fencing
     tokens, disk and memory bounds, availability and the time to recover. If a check fails, it keeps the logs and exits

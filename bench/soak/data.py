@@ -36,6 +36,8 @@ class Block:
     def __init__(self, number: int, keys: int, value_bytes: int, noise: bytes) -> None:
         self.keys = [b"block:%d:%d" % (number, at) for at in range(keys)]
         self.size_bytes = keys * value_bytes
+        self.mark = noise[64:96]
+        """Bytes that are in every value of every block, and in nothing else."""
         self._noise = memoryview(noise)[:value_bytes]
         self._version = 0
         self._acknowledged = 0

@@ -13,7 +13,7 @@ import trio
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.soak import bounds
+from epaxos.bench.soak import bounds, faults
 from epaxos.bench.soak.faults import FAULTS, Fault
 from epaxos.protocols.registry import BASELINES
 
@@ -127,6 +127,11 @@ def test_a_check_finds_sabotage_and_the_logs_are_kept(soak, monkeypatch, sabotag
     result = soak("--faults", "sabotage", "--seconds", "0.01", *arguments)
     assert any(each.startswith(failure) for each in result["wrong"]), result["wrong"]
     assert {"A", "A.log", "soak.txt", "history.txt"} <= {path.name for path in Path(result["kept"]).iterdir()}
+
+
+def test_damage_that_is_not_found_fails(soak, monkeypatch):
+    monkeypatch.setattr(faults, "_flip_bits", lambda *_: None)
+    assert soak("--faults", "damage")["wrong"][0].startswith("damage: ")
 
 
 def test_a_replica_above_the_memory_bound_fails(soak, monkeypatch):
