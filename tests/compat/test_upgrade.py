@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +37,7 @@ LATER = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.compat.later"
 SINCE = {"SHOUT hello": NEWEST_VERSION, "SET lease CA EX 1000": 2, "EXPIRE lease 1000": 2}
 """Commands, and the cluster versions that they need."""
 EARLIER = [each for each in RELEASES if each.schema < NEWEST_VERSION]
-"""The releases whose upgrade raises the cluster version. One of today's schema only joins a mixed cluster."""
+"""The releases whose upgrade raises the cluster version."""
 MIXED = [*((each, "epaxos") for each in RELEASES[1:]), *((each, "raft") for each in EARLIER[1:])]
 """The release and the protocol of each mixed cluster."""
 
@@ -82,12 +83,17 @@ async def versions(cluster: LocalCluster) -> set[int]:
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.version)
 async def test_replicas_are_upgraded_one_by_one_under_load(
-    released: tuple[str, ...], protocol: str, tmp_path: Path
+    release: Release, released: tuple[str, ...], protocol: str, tmp_path: Path
 ) -> None:
-    """What the clients saw is linearizable, so no acknowledged write was lost, whichever versions served it."""
+    """What the clients saw is linearizable, so no acknowledged write was lost, whichever versions served it.
+
+    A release of today's schema has no upgrade to finish, so its replicas also go back here.
+    """
     spec = ClusterSpec(names=NAMES, directory=tmp_path, protocol=protocol, program=released)
-    with trio.fail_after(WITHIN_S):
+    programs = [ClusterSpec.program] if release in EARLIER else [ClusterSpec.program, released]
+    with trio.fail_after(len(programs) * WITHIN_S):
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=WITHIN_S)
             crowd = Crowd(cluster)
@@ -95,8 +101,8 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
                 for near in (*NAMES, *NAMES):
                     nursery.start_soon(crowd.client, near)
                 await crowd.answered(ANSWERS)
-                cluster.spec = replace(spec, program=ClusterSpec.program)
-                for name in NAMES:
+                for program, name in product(programs, NAMES):
+                    cluster.spec = replace(spec, program=program)
                     assert await serves_without(cluster, name, within_s=WITHIN_S)
                     await cluster.kill(name)
                     await crowd.answered(ANSWERS)
