@@ -157,6 +157,8 @@ async def visit(world: World, kind: str) -> None:
     voters = world.cluster.voters
     if Feature.OBJECT in world.features or not world.is_sound or len(voters) < 2:
         return
+    if kind in _CLIENTS and not world.retains_log:  # any load then sends the slowest replica to fetch, and to restart
+        return
     host = world.rng.choice(voters)
     world.tell(f"-- a bad neighbour of {host}: {kind}")
     others = [each for each in voters if each is not host]
