@@ -7,6 +7,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -58,7 +59,9 @@ def _children(pid: int) -> list[int]:
 
 
 def _read_until(terminal: int, text: bytes) -> str:
-    seen = b""
+    seen, deadline_s = b"", time.monotonic() + WITHIN_S
     while text not in seen:
+        left_s = deadline_s - time.monotonic()
+        assert left_s > 0 and select.select([terminal], [], [], left_s)[0], seen[-2000:]
         seen += os.read(terminal, 4096)
     return seen.decode()
