@@ -67,6 +67,8 @@ DIFFERENCES: Final[dict[str, list[str]]] = {
     "changes of keys": ["! config get notify-keyspace-events"],
     "subscribers": ["B: subscribe news", "! publish news hello"],
     "NUL": ["set k v", "! scan 0\\0 count 1000", "! set k v nx\\0"],
+    "slowlog": ["slowlog reset", "slowlog len", "! config set slowlog-log-slower-than 0", "! slowlog len"],
+    "memory": ["memory usage k", "! memory stats", "multi", "set k v", "memory usage k", "! exec"],
     "about itself": [
         *("! info server", "! config get databases", "! config get port", "! client info"),
         *("! command count", "! command info get", "! command info client|id", "! command list filterby module x"),

@@ -88,7 +88,7 @@ async def test_the_table_says_of_a_command_what_redis_says(alone: LocalCluster, 
     def compare() -> None:
         with Comparison([alone.port("CA")], redis_port) as comparison:
             for name, spec in TABLE.items():
-                if name != b"epaxos":
+                if name not in (b"epaxos", b"sentinel"):  # Redis has the latter only when it runs as a Sentinel
                     ours, theirs = comparison.both(b"command", b"info", name)
                     assert ours[0][:6] == theirs[0][:6]
                     assert spec.group.encode() in comparison.both(b"command", b"docs", name)[1][1]

@@ -63,6 +63,8 @@ async def test_every_copy_of_a_value_is_damaged_and_none_is_lost(tmp_path, proto
         for name in NAMES:
             await cluster.launch(name)
         await cluster.wait_ready(within_s=WITHIN_S)
+        for name in NAMES:  # under Raft, a replica reads its log again only once it has a leader
+            assert await cluster.ask(name, "GET", "k") == VALUE.encode()
         for name in NAMES:
             spoil(cluster, name)
         for name in NAMES:
