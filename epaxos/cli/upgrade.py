@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from epaxos.cli.status import WAIT_EVERY_S, cluster_version, gather, newest_version
+from epaxos.cli.status import WAIT_EVERY_S, cluster_version, gather, newest_version, warn_of_releases
 from epaxos.client import Client, ResponseError
 from epaxos.config import Address, Config
 from epaxos.errors import ConfigError, Unknown
@@ -21,9 +21,10 @@ IF_LOST: Final = "if a member is lost for good, add --without NAME"
 
 
 async def finish(config: Config, without: Sequence[str], console: Console) -> None:
-    """Ask the replica with the newest release, and wait until all replicas use its cluster version.
+    """Ask the replica with the newest release, and wait until all that are up use its cluster version.
 
-    Raises ResponseError if replicas must be upgraded or started before, and Unknown if one does not answer in time.
+    None uses it before all members have agreed, so one that is down by then changes nothing.
+    Raises ResponseError if replicas must be upgraded or started before, and Unknown if they do not agree in time.
     """
     statuses = await _statuses(config)
     up = [each for each in statuses if "error" not in each]
@@ -44,9 +45,12 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
         console.warn(
             f"this release knows cluster version {NEWEST_VERSION}, but no replica runs it: restart them with it"
         )
+    else:
+        warn_of_releases(up, console)
     with trio.move_on_after(AGREE_WITHIN_S):
         while True:
-            if all(cluster_version(each) >= newest or each["name"] in without for each in await _statuses(config)):
+            versions = [cluster_version(each) for each in await _statuses(config) if "error" not in each]
+            if versions and min(versions) >= newest:
                 console.result({"cluster_version": newest}, f"cluster version {newest}")
                 return
             await trio.sleep(WAIT_EVERY_S)

@@ -189,6 +189,9 @@ async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol
             await compare("one:", 1)
             await restart("VA", ClusterSpec.program)
             await compare("two:", 0)
+            line = [*ClusterSpec.program, "status", "--config", str(tmp_path / "cluster.toml")]
+            said = (await trio.run_process(line, capture_stdout=True, capture_stderr=True)).stderr.decode()
+            assert "IR runs epaxos 0.4.0 or earlier" in said and said.count("runs epaxos") == 1
             await restart("IR", released, fetching=True)
             await compare("fetched:", 2)
             await restart("IR", ClusterSpec.program)

@@ -272,9 +272,21 @@ async def test_an_upgrade_is_not_finished_past_a_member(world: World, monkeypatc
     with reporting(R1={"newest_version": NEWEST_VERSION - 1}):
         assert await result(world, "finish-upgrade") == {"cluster_version": NEWEST_VERSION}
     late = {"cluster_version": NEWEST_VERSION - 1}
-    for fields in late, late | {"read_replica": True}, late | {"error": "no answer"}:
+    for fields in late, late | {"read_replica": True}:
         with reporting(R3=fields):
             await failure(world, EXIT_UNKNOWN, "finish-upgrade")
+    await world.stop(third)
+    assert await result(world, "finish-upgrade") == {"cluster_version": NEWEST_VERSION}
+
+
+@pytest.mark.parametrize("line", ["status", "status --wait=5", "finish-upgrade"])
+@in_a_world
+async def test_a_replica_that_was_not_upgraded_is_named(world: World, line: str) -> None:
+    await world.found(3)
+    assert "runs epaxos" not in await failure(world, 0, *line.split())
+    with reporting(R2={"release": "0.4.9"}):
+        said = await failure(world, 0, *line.split())
+    assert "R2 runs epaxos 0.4.9, and this command is of " in said and said.count("runs epaxos") == 1
 
 
 @pytest.mark.parametrize("down", [0, 1])
