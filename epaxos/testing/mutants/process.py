@@ -106,8 +106,9 @@ def _seeds(task: dict[str, Any], first: int, last: int) -> Verdict:
         if task["needs"] and not set(task["needs"]) <= set(draw(Forks(seed), task["n"]).kinds):
             continue
         result = run_seed(seed, protocol=task["protocol"], n=task["n"], play=play)
-        if result.violations:
-            return seed, result.violations[0]
+        # A replica may stop for the bug before the chosen invariant has seen it. The search then goes on.
+        if found := [each for each in result.violations if each.startswith(task["invariant"])]:
+            return seed, found[0]
     return None, None
 
 
