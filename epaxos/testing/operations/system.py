@@ -82,6 +82,7 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "epaxos.shell.heap.allowed": lambda sizes: (MEMORY_BYTES, "the machine"),
         "epaxos.shell.heap.FreedMemory.measure": lambda self, resident_bytes: 0,
         "epaxos.shell.watchdog.Watchdog": _NoWatchdog,
+        "epaxos.embedding.opening.reporting": nullcontext,  # its thread runs in real time
         **dict.fromkeys(_OF_THE_PROCESS, lambda *arguments: None),
     }
     for name in calls:
