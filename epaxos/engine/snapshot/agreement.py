@@ -47,7 +47,7 @@ class Agreement:
         self.copies.on_held(self._peers.lanes.get(replica, self._me), held)
         return True
 
-    def holders(self, number: int) -> list[PeerId]:
+    def peers_with(self, number: int) -> list[PeerId]:
         """Return the peers that have announced the snapshot of this checkpoint or a later one, in any epoch."""
         return [peer for peer, held in sorted(self._held.items()) if held >= number and peer != self._peers.me]
 
