@@ -23,12 +23,18 @@ IF_LOST: Final = "if a member is lost for good, add --without NAME"
 async def finish(config: Config, without: Sequence[str], console: Console) -> None:
     """Ask the replica with the newest release, and wait until all that are up use its cluster version.
 
-    None uses it before all members have agreed, so one that is down by then changes nothing.
+    A replica uses the version only after the others have agreed to it, apart from those in `without`. Say that C agrees
+    and then stops: A and B use the version, and C will after its start. So the wait leaves out replicas that give no
+    status, and if C stopped before it agreed, the wait ends in Unknown since A and B keep the old version.
+
     Raises ResponseError if replicas must be upgraded or started before, and Unknown if they do not agree in time.
     """
     statuses = await _statuses(config)
     up = [each for each in statuses if "error" not in each]
-    if running := [each["name"] for each in up if each["name"] in without]:
+    # A replica that refuses this connection or login gives no status, but it runs. If none gives a status, the fault is
+    # rather this command's own login, which the request below reports.
+    refusing = [each for each in statuses if up and each.keys() & {"running", "denied"}]
+    if running := [each["name"] for each in up + refusing if each["name"] in without]:
         raise ConfigError(f"--without is for members that are down: upgrade or stop {' '.join(running)}")
     asked = max(up or statuses, key=newest_version)
     name = asked["name"]

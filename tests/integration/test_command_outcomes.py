@@ -258,6 +258,9 @@ async def test_an_upgrade_is_not_finished_past_a_member(world: World, monkeypatc
         await world.found(3)
     first, second, third = world.hosts
     assert "members that are down" in await failure(world, EXIT_USAGE, "finish-upgrade", "--without=R3")
+    for alive in "denied", "running":
+        with reporting(R3={"error": "no status", alive: True}):
+            assert "members that are down" in await failure(world, EXIT_USAGE, "finish-upgrade", "--without=R3")
     assert "cannot be left out" in await failure(world, EXIT_FAILED, "finish-upgrade", "--without=R9")
     await world.stop(second, third)
     assert "no majority" in await failure(world, EXIT_FAILED, "finish-upgrade", "--without=R2", "--without=R3")
