@@ -53,7 +53,7 @@ with epaxos.replicate(loop.Loop, "cluster.toml", "CA", data="CA", clients=True, 
     epaxos.replica_of(handle).serve_forever()
 """
 PROGRAMS = {
-    "by_run": "import sys, epaxos.cli.run; epaxos.cli.run.STOP_TIMEOUT_S = 2\n"
+    "by_run": "import sys, epaxos.cli.object_replica; epaxos.cli.object_replica.STOP_TIMEOUT_S = 2\n"
     "sys.argv[1:] = 'run loop:Loop CA --data CA'.split(); epaxos.cli.main()",
     "by_signal": EMBEDDED.format(""),
     "by_handler": EMBEDDED.format("signal.signal(signal.SIGTERM, lambda *_: sys.exit())"),

@@ -67,8 +67,8 @@ def run(
     parent = os.getppid() if exit_with_parent else None
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload must not end a replica that starts or stops
     click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGHUP, before))
+    from epaxos.cli.object_replica import serve
     from epaxos.cli.replica import Reloads, emulated_delays_us
-    from epaxos.cli.run import serve
     from epaxos.embedding.proxy import replicate
     from epaxos.observe.levels import level_named
     from epaxos.observe.log import Log
