@@ -152,6 +152,20 @@ def test_whatever_is_sent() -> None:
         check()
 
 
+@pytest.mark.parametrize("name", [name for name in NAMES if TABLE[name].subcommands])
+def test_every_subcommand_answers_any_number_of_words(name: bytes) -> None:
+    """The fuzzer draws the name of a subcommand too seldom for a short run to meet them all."""
+
+    async def main() -> None:
+        gateway = Gateway(FakeReplica(), LIMITS)
+        for subcommand in TABLE[name].subcommands:
+            for words in range(6):
+                check_replies(await hostile(gateway, [request(name, subcommand.name.encode(), *[b"1"] * words)]))
+        await witness(gateway)
+
+    trio.run(main)
+
+
 @pytest.mark.parametrize(
     ("sent", "why"),
     [
