@@ -188,3 +188,10 @@ def test_a_program_can_read_the_summary_and_a_seed(capsys: pytest.CaptureFixture
     assert run(["sim", "--seed", str(seed), "--json"]) == 0
     one = json.loads(capsys.readouterr().out)
     assert one["cells"] == many["cells"]["raft"] and (one["protocol"], one["n"]) == ("raft", 5)
+
+
+@pytest.mark.parametrize("load", LOADS)
+def test_a_play_remembers_nothing_of_its_last_run(load: str) -> None:
+    """`shrink` runs one play again and again, and must see the run that failed."""
+    play = LOADS[load]()
+    assert run_seed(5, n=3, play=play).trace_hash == run_seed(5, n=3, play=play).trace_hash

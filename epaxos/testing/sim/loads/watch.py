@@ -127,11 +127,11 @@ class CounterModel(OnePart):
 
 
 def optimistic(make_machine: Callable[[], BatchMachine] = Kv) -> Play:
-    """Return the machine, commands and invariants of this load, for one run."""
+    """Return the machine, commands and invariants of this load, for one run at a time."""
     sources: list[_Attempts] = []
 
     def make_commands(rng: Random) -> _Attempts:
-        sources.append(_Attempts(rng))
+        sources[:] = [_Attempts(rng)]  # `shrink` makes many runs of one play, and each begins anew
         return sources[0]
 
     class NoLostUpdate(Invariant):
