@@ -229,6 +229,16 @@ _ROWS: Final = (
         ("epaxos.engine.reconfiguration", "if segment.is_last:", "if segment.sccs:"),
     ),
     (
+        "m08e-frozen-sources",
+        "one-wait-for-all-sources",
+        "the silence of one source lengthens the wait for the next",
+        (
+            "epaxos.engine.learner.pull",
+            "self._retries_us.get(peer, RETRY_US)",
+            "max(self._retries_us.values(), default=RETRY_US)",
+        ),
+    ),
+    (
         "m08d-a-pull-resumes",
         "staged-again",
         "a restarted voter pulls what it has staged",

@@ -37,7 +37,8 @@ from epaxos.protocols.interface import NEVER, Note, Now
 
 RETRY_US: Final = HOLD_US + 300_000
 """A source is silent after this time and two round trips. An idle one holds a request for `HOLD_US`. The time doubles
-with each silence in a row, so that an answer on a slow link can still arrive."""
+with each silence of that source, so that an answer on a slow link can still arrive. Other sources keep their time: if
+five peers are frozen, the sixth is asked after 2.5 s, where one doubling wait for all would take 16 s."""
 IDLE_US: Final = 1_000_000
 """Another source is tried after this time without a new SCC: this one may be cut off from the rest."""
 
@@ -99,7 +100,8 @@ class PullClient:
         """The time at which the source last had new SCCs, or was changed."""
         self._window = 4 * self._limits.pull_part_bytes
         """The bytes that the source may send for the next request."""
-        self._retry_us = RETRY_US
+        self._retries_us: dict[PeerId, int] = {}
+        """The wait for each source that has been silent since the last complete answer."""
 
     def enter(self) -> None:
         """Begin an epoch."""
@@ -118,7 +120,7 @@ class PullClient:
         if request is not None:
             self._leave(request.source)
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
-            self._retry_us = min(2 * self._retry_us, RETRY_US_MAX)
+            self._retries_us[request.source] = min(2 * self._retry_us(request.source), RETRY_US_MAX)
         fetcher = self._checkpoints.fetcher
         # A snapshot that is being fetched would replace the pulled SCCs. If that fetch stalls, a peer may have the log.
         if not sources or (fetcher.source is not None and not fetcher.is_stalled(now_us)):
@@ -152,6 +154,9 @@ class PullClient:
     def _rtt_us(self, peer: PeerId) -> int:
         return self._peers.rtts_us.get(peer, HOLD_US)
 
+    def _retry_us(self, peer: PeerId) -> int:
+        return self._retries_us.get(peer, RETRY_US)
+
     def _leave(self, source: PeerId) -> None:
         """Give up the open request, and prefer other sources to this one."""
         self._request = None
@@ -178,7 +183,7 @@ class PullClient:
         self._await(request)
 
     def _await(self, request: _Request) -> None:
-        self._due_us = self._out.now.mono_us + self._retry_us + 2 * self._rtt_us(request.source)
+        self._due_us = self._out.now.mono_us + self._retry_us(request.source) + 2 * self._rtt_us(request.source)
 
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
         """Return the answer that this message completes. The caller must apply or stage it."""
@@ -221,7 +226,8 @@ class PullClient:
             self._leave(request.source)
             return None
         now_us, source, asked = self._out.now.mono_us, request.source, request.asked
-        self._request, self._due_us, self._retry_us = None, 0, RETRY_US
+        self._request, self._due_us = None, 0
+        self._retries_us.clear()
         self._through[source], self.behind = answer.through, answer.behind
         # The wait at the source says nothing about the link. Beyond it, over two round trips mean a queue on the link.
         answered_us = min(now_us, asked.mono_us + answer.held_us)
