@@ -232,11 +232,13 @@ _ROWS: Final = (
         "m08e-frozen-sources",
         "one-wait-for-all-sources",
         "the silence of one source lengthens the wait for the next",
-        (
-            "epaxos.engine.learner.pull",
-            "self._retries_us.get(peer, RETRY_US)",
-            "max(self._retries_us.values(), default=RETRY_US)",
-        ),
+        ("epaxos.engine.learner.pull", "self._retries_us.get(peer, 0)", "0, *self._retries_us.values()"),
+    ),
+    (
+        "m08f-late-answers",
+        "late-answers-ignored",
+        "an answer that comes too late does not lengthen the wait",
+        ("epaxos.engine.learner.pull", "min(2 * self._least_retry_us, RETRY_US_MAX)", "RETRY_US"),
     ),
     (
         "m08d-a-pull-resumes",

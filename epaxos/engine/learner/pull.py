@@ -102,6 +102,8 @@ class PullClient:
         """The bytes that the source may send for the next request."""
         self._retries_us: dict[PeerId, int] = {}
         """The wait for each source that has been silent since the last complete answer."""
+        self._least_retry_us = RETRY_US
+        """The shortest wait for any source. It is longer while answers come late."""
 
     def enter(self) -> None:
         """Begin an epoch."""
@@ -155,7 +157,7 @@ class PullClient:
         return self._peers.rtts_us.get(peer, HOLD_US)
 
     def _retry_us(self, peer: PeerId) -> int:
-        return self._retries_us.get(peer, RETRY_US)
+        return max(self._retries_us.get(peer, 0), self._least_retry_us)
 
     def _leave(self, source: PeerId) -> None:
         """Give up the open request, and prefer other sources to this one."""
@@ -188,7 +190,14 @@ class PullClient:
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
         """Return the answer that this message completes. The caller must apply or stage it."""
         request = self._request
-        if request is None or (peer, message.request) != (request.source, request.pull.request):
+        if request is None:
+            return None
+        if (peer, message.request) != (request.source, request.pull.request):
+            # A frozen peer sends nothing, so a late answer rather shows that this replica's own link is slow. If it
+            # gave each source half a second then, the answers that it has given up would fill the link.
+            if isinstance(message, Pulled) and message.offset == 0 and message.incarnation == self._incarnation:
+                self._least_retry_us = min(2 * self._least_retry_us, RETRY_US_MAX)
+                self._await(request)
             return None
         # Say that this replica asked for all after SCC 100, and lost 91 to 100 in a power cut. If it took that answer
         # after the restart, it would go on with 101, and its state would lack the writes of ten SCCs.
@@ -228,6 +237,7 @@ class PullClient:
         now_us, source, asked = self._out.now.mono_us, request.source, request.asked
         self._request, self._due_us = None, 0
         self._retries_us.clear()
+        self._least_retry_us = max(RETRY_US, min(self._least_retry_us, 2 * (now_us - asked.mono_us)))
         self._through[source], self.behind = answer.through, answer.behind
         # The wait at the source says nothing about the link. Beyond it, over two round trips mean a queue on the link.
         answered_us = min(now_us, asked.mono_us + answer.held_us)
