@@ -241,6 +241,18 @@ _ROWS: Final = (
         ("epaxos.engine.learner.pull", "min(2 * self._least_retry_us, RETRY_US_MAX)", "RETRY_US"),
     ),
     (
+        "m08g-thawed-sources",
+        "a-short-wait-too-soon",
+        "a slow answer ends the long wait",
+        ("epaxos.engine.learner.pull", "2 * (now_us - asked.mono_us)", "0"),
+    ),
+    (
+        "m08g-thawed-sources",
+        "a-long-wait-for-ever",
+        "a prompt answer does not end the long wait",
+        ("epaxos.engine.learner.pull", "2 * (now_us - asked.mono_us)", "RETRY_US_MAX"),
+    ),
+    (
         "m08d-a-pull-resumes",
         "staged-again",
         "a restarted voter pulls what it has staged",

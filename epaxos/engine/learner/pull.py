@@ -237,6 +237,8 @@ class PullClient:
         now_us, source, asked = self._out.now.mono_us, request.source, request.asked
         self._request, self._due_us = None, 0
         self._retries_us.clear()
+        # This answer has measured the link. If it took 3 s, the next one needs a long wait too. If it was prompt, the
+        # late ones came from peers that had thawed, and a long wait would only put off the next change of source.
         self._least_retry_us = max(RETRY_US, min(self._least_retry_us, 2 * (now_us - asked.mono_us)))
         self._through[source], self.behind = answer.through, answer.behind
         # The wait at the source says nothing about the link. Beyond it, over two round trips mean a queue on the link.
