@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.errors import StorageError
+from epaxos.storage.damage import is_spoiled
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, spoiled
 from epaxos.storage.stages import POSITION, Stages
@@ -112,8 +113,9 @@ class MemoryDisk(Store):
 
     @property
     def used_bytes(self) -> int:
-        """The size of the durable records: keys, values and their checksums."""
-        return sum(len(key) + CHECKSUM_BYTES + len(value) for key, value in self.scan(b"", END_OF_KEYS))
+        """The size of the durable records: keys, values and their checksums. As on a real disk, none is checked."""
+        records = self._stages.scan(((key, self._table[key]) for key in self._keys), b"", END_OF_KEYS)
+        return sum(len(key) + CHECKSUM_BYTES + len(value) for key, value in records)
 
     @property
     def unsynced(self) -> tuple[int, ...]:
@@ -203,7 +205,7 @@ class MemoryDisk(Store):
 
     def damage(self, key: bytes) -> None:
         """Make the durable record of `key` fail its checksum from now on. Raises KeyError if there is none."""
-        if self.get(key) is None:
+        if not is_spoiled(self, key) and self.get(key) is None:
             raise KeyError(key)
         self._replace(key, _DAMAGED)
 

@@ -236,6 +236,18 @@ def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
     assert (disk.durable, contents(disk), disk.unsynced) == (4, {b"k": b"v"}, (9,))
 
 
+def test_a_damaged_record_fails_only_those_who_read_it() -> None:
+    disk = MemoryDisk()
+    disk.write(write_batch(1, [(b"k", b"7 bytes"), (b"l", b"v")]))
+    disk.sync()
+    used_bytes = disk.used_bytes
+    for _ in range(2):
+        disk.damage(b"k")
+        assert (disk.used_bytes, disk.get(b"l")) == (used_bytes, b"v")
+        with pytest.raises(StorageError, match="fails its checksum"):
+            disk.get(b"k")
+
+
 def test_the_old_incarnation_of_a_crashed_disk_cannot_write() -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1, [(b"k", b"v")]))
