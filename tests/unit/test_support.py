@@ -6,6 +6,10 @@ import re
 from pathlib import Path
 from typing import Final
 
+import pytest
+
+from tests.support.pairs import Pairs
+
 TESTS: Final = Path(__file__).parents[1]
 IMPORT: Final = re.compile(
     r"^\s*(?:from tests[\w.]*(?:\.| import (?:.*\W)?)|import tests[\w.]*\.)(test_\w+)", re.MULTILINE
@@ -22,3 +26,22 @@ def test_such_an_import_is_noticed() -> None:
     for line in "from tests.a.test_b import c", "from tests.a import c, test_b", "import tests.test_b":
         assert IMPORT.findall(line) == ["test_b"]
     assert not IMPORT.findall("from tests.support.cluster import running")
+
+
+def test_few_cases_reach_all_pairs_that_are_not_excluded() -> None:
+    pairs = Pairs(a=range(4), b=range(4), c=range(4), d=range(4))
+    pairs.exclude(d=[0, 1], a=0)
+    cases = []
+    for case in pairs.cases(seed=1):
+        cases.append(case)
+        pairs.count(**case)
+    pairs.check()
+    assert len(cases) < 30 and {case["d"] for case in cases if case["a"] == 0} == {2, 3}
+
+
+def test_a_pair_that_is_drawn_but_never_reached_fails_the_generator() -> None:
+    pairs = Pairs(a=range(2), b=range(2))
+    for case in pairs.cases(seed=1):
+        pairs.count(a=case["a"], b=min(case.values()))
+    with pytest.raises(AssertionError, match="never reached: a=0 with b=1"):
+        pairs.check()
