@@ -42,6 +42,7 @@ _U64: Final = (1 << 64) - 1
 _ORDINARY: Final = bytes(f for f in range(256) if not f & WHOLE and not (f & CONT and f & READ))
 """All flags except those of an entry that reads one more key of its command, or touches the whole state."""
 _WITH_A_KEY: Final = bytes(f for f in range(256) if not f & WHOLE)
+_CONTINUING: Final = bytes(f for f in range(256) if f & CONT)
 _WITHOUT_READ: Final = bytes(f & ~READ for f in range(256))
 ANY_KEY: Final = -1
 """Instead of a hash: the whole state."""
@@ -311,6 +312,11 @@ def _flags(packed: bytes, at: int) -> slice:
 def touches_whole(packed: bytes, at: int = 0) -> bool:
     """True if some command touches the whole state."""
     return bool(packed[_flags(packed, at)].translate(None, _WITH_A_KEY))
+
+
+def first_flags(packed: bytes, at: int = 0) -> bytes:
+    """Return the flags of each command's first entry."""
+    return packed[_flags(packed, at)].translate(None, _CONTINUING)
 
 
 def may_overtake(packed: bytes, at: int = 0) -> bool:

@@ -61,9 +61,9 @@ class SyncReplica:
         """As `Replica.append`."""
         return self._run(partial(self._replica.append, payload, key=key))
 
-    def read(self, query: bytes, *, reads: Iterable[bytes] = ()) -> bytes:
+    def read(self, query: bytes, *, reads: Iterable[bytes] = (), stale: bool = False) -> bytes:
         """As `Replica.read`."""
-        return self._run(partial(self._replica.read, query, reads=reads))
+        return self._run(partial(self._replica.read, query, reads=reads, stale=stale))
 
     def barrier(self) -> None:
         """As `Replica.barrier`."""

@@ -36,6 +36,12 @@ class MachineDatabase(Database):
         self._machine = machine
         self._disk_history = disk_history
         self._reached = reached
+        self.commits_before_view = machine.commits_before_view
+
+    @property
+    def asks_for_commit(self) -> bool:
+        """As `Database.asks_for_commit`."""
+        return self._machine.asks_for_commit
 
     def committed(self) -> int:
         """As `Database.committed`. Raises StorageError if the database does not belong to the directory."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
-from epaxos.command import HEADER, READ, WHOLE, Batch, Command, Entry
+from epaxos.command import HEADER, OPTION_1, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import EpaxosError, MachineError, Refused
 from epaxos.machines.interface import (
     SNAPSHOT_VERSIONS,
@@ -21,10 +21,16 @@ from epaxos.machines.interface import (
     StateMachine,
     has_snapshots,
 )
-from epaxos.packing import payloads, read_mask
+from epaxos.packing import first_flags, payloads, read_mask
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
+QUERY: Final = OPTION_1
+"""The flag of `Replica.read`. It promises that the command changes nothing, so replicas without its client skip it.
+
+Releases up to 0.5.0 ignore the flag and run the query, which leaves the same state. So it needs no cluster version.
+"""
+_IS_QUERY: Final = bytes(bool(flags & QUERY) for flags in range(256))
 _ESCAPE: Final = bytes.fromhex("ff9e1b6c52d047a8b3f4e60d7a21c985")
 """Begins a reply that is not simply the result. Other results have no header: stored session tables hold them so.
 Nearly all sort before it, which is the cheapest test."""
@@ -51,7 +57,7 @@ def opaque_command(command: bytes, *, reads: Iterable[bytes] = (), writes: Itera
 def opaque_query(query: bytes, *, reads: Iterable[bytes] = ()) -> Command:
     """Return the packed form of `query`, which reads these keys, or the whole state without any."""
     command = opaque_command(query, reads=reads)
-    return tuple(entry._replace(flags=entry.flags | READ) for entry in command)
+    return tuple(entry._replace(flags=entry.flags | READ | QUERY) for entry in command)
 
 
 def _keys(name: str, keys: Iterable[bytes]) -> dict[bytes, None]:
@@ -107,12 +113,7 @@ class OpaqueMachine(BatchMachine):
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self._name = type(machine).__name__
-        self.skips_reads = isinstance(machine, DescribedMachine)
-        """True if a logged read runs only where its client waits. Otherwise a long scan at CA would stop VA too.
-
-        That holds for replicated objects, whose reads are marked. To another machine, a program may have proposed a
-        command with an effect that names only keys to read.
-        """
+        self._marks_reads = isinstance(machine, DescribedMachine)
         self.snapshot_version = machine.snapshot_version
         if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < SNAPSHOT_VERSIONS:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
@@ -122,14 +123,24 @@ class OpaqueMachine(BatchMachine):
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         queries = read_mask(batch.data, HEADER.size)
-        if not spans and self.skips_reads:
-            self._apply_writes(commands, queries)
+        if not spans and 1 in queries:
+            self._apply_unless(self.skipped(batch), commands, queries)
             return []
         replies = self._apply(commands, queries)
         if spans.count(1) == len(spans) == len(replies):
             return replies
         each = iter(replies)
         return [b"".join(islice(each, span)) for span in spans]
+
+    def skipped(self, batch: Batch) -> bytes:
+        """Return a byte for each command: 1 if it runs only where its client waits, lest a scan at CA stop VA too.
+
+        `propose` may name only keys to read and still have an effect, so it takes the flag `QUERY`. But the reads of a
+        replicated object are marked in its class, also where an earlier release has proposed them without the flag.
+        """
+        if self._marks_reads:
+            return read_mask(batch.data, HEADER.size)
+        return first_flags(batch.data, HEADER.size).translate(_IS_QUERY)
 
     def save(self) -> Iterable[bytes]:
         return self.machine.save()
@@ -143,11 +154,11 @@ class OpaqueMachine(BatchMachine):
         view = self.machine.frozen_view()
         return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
 
-    def _apply_writes(self, commands: Sequence[bytes], queries: bytes) -> None:
-        """Apply all but the queries. A failure has its position in the whole batch, by which an operator skips it."""
-        places = [place for place, is_query in enumerate(queries) if not is_query]
+    def _apply_unless(self, skipped: bytes, commands: Sequence[bytes], queries: bytes) -> None:
+        """Apply all but the `skipped`. A failure has its position in the whole batch, by which an operator skips it."""
+        places = [place for place, is_skipped in enumerate(skipped) if not is_skipped]
         try:
-            self._apply([commands[place] for place in places], bytes(len(places)))
+            self._apply([commands[place] for place in places], bytes(queries[place] for place in places))
         except MachineError as error:
             if error.position is not None:
                 error.position = places[error.position]

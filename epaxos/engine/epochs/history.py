@@ -26,6 +26,7 @@ from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.epochs.record_keys import EPOCHS, EPOCHS_END, Records, epoch_key, protocol_log, pulled_key
 from epaxos.engine.epochs.segment import Base, payload_of
 from epaxos.engine.submission import Limits
+from epaxos.execution.door import Door
 from epaxos.execution.interface import Executor
 from epaxos.ids import EPOCH, Frontier, InstanceId, Lane
 from epaxos.protocols.interface import LogView, Protocol, Random
@@ -48,6 +49,16 @@ def builder(limits: Limits, retry_us: int, rng: Random, preferred: str | None = 
         return spec_of(configuration.protocol).build(config, rng, log)
 
     return build
+
+
+def behind_door(build: Build) -> Build:
+    """Return a `Build` whose executors can take SCCs back. Other machines need not pay for the detour."""
+
+    def built(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
+        protocol, executor = build(configuration, lane, log)
+        return protocol, Door(executor)
+
+    return built
 
 
 class Epoch(NamedTuple):

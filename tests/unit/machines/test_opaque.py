@@ -11,7 +11,7 @@ from epaxos.command import READ, WHOLE, Batch, Entry
 from epaxos.errors import MachineError
 from epaxos.ids import BatchNumber
 from epaxos.machines.interface import DescribedMachine, StateMachine
-from epaxos.machines.opaque import OPAQUE_OP, OpaqueMachine, opaque_command, opaque_query
+from epaxos.machines.opaque import OPAQUE_OP, QUERY, OpaqueMachine, opaque_command, opaque_query
 from epaxos.packing import footprint, key_hash, pack_commands
 
 SECRET = bytes(16)
@@ -86,8 +86,8 @@ def test_commands_and_keys_are_bytes() -> None:
 
 
 def test_a_query_reads_its_keys_or_everything() -> None:
-    assert opaque_query(b"ask", reads=iter([b"k"])) == (Entry(OPAQUE_OP, READ, b"k", b"ask"),)
-    assert opaque_query(b"ask") == (Entry(OPAQUE_OP, WHOLE | READ, b"", b"ask"),)
+    assert opaque_query(b"ask", reads=iter([b"k"])) == (Entry(OPAQUE_OP, READ | QUERY, b"k", b"ask"),)
+    assert opaque_query(b"ask") == (Entry(OPAQUE_OP, WHOLE | READ | QUERY, b"", b"ask"),)
 
 
 def test_replies_are_joined_by_span() -> None:
