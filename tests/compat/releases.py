@@ -1,4 +1,4 @@
-"""The released format versions, and their source from the history of the repository."""
+"""The releases, and their source from the history of the repository."""
 
 from __future__ import annotations
 

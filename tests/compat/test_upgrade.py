@@ -143,7 +143,9 @@ async def test_the_last_release_opens_what_this_one_wrote(released: tuple[str, .
 
 
 @pytest.mark.parametrize(("release", "protocol"), MIXED, ids=lambda each: getattr(each, "version", each))
-async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol: str, tmp_path: Path) -> None:
+async def test_a_mixed_cluster_has_one_state(
+    release: Release, released: tuple[str, ...], protocol: str, tmp_path: Path
+) -> None:
     """Each release coordinates the commands whose results a later version changes, and fetches the other's snapshot."""
     limits = {**COMPACTING, "away_bytes": 0, "request_timeout_ms": int(WITHIN_S * 1000)}
     spec = ClusterSpec(names=NAMES, directory=tmp_path, protocol=protocol, program=released, limits=limits)
@@ -191,7 +193,8 @@ async def test_a_mixed_cluster_has_one_state(released: tuple[str, ...], protocol
             await compare("two:", 0)
             line = [*ClusterSpec.program, "status", "--config", str(tmp_path / "cluster.toml")]
             said = (await trio.run_process(line, capture_stdout=True, capture_stderr=True)).stderr.decode()
-            assert "IR runs epaxos 0.4.0 or earlier" in said and said.count("runs epaxos") == 1
+            named = max(release.version, "0.4.0 or earlier")  # the status of those names no release
+            assert f"IR runs epaxos {named}," in said and said.count("runs epaxos") == 1
             await restart("IR", released, fetching=True)
             await compare("fetched:", 2)
             await restart("IR", ClusterSpec.program)
