@@ -31,11 +31,11 @@ u32 engine entries
 u32 incarnation
 u48 number
 u48 time
-run u8 version = 3
+run u8 version = 3 or 6
 as version 2; the time may be 0
 
-From 3 on, the version is the cluster version of the replica that made the batch. It selects the results of commands
-that differ between releases, so a batch has the same effect at every replica and in every replay.
+From 3 on, the version is the last cluster version that changed a result, as far as the replica that made the batch had
+come. It selects the results of commands, so a batch has the same effect at every replica and in every replay.
 
 The origin fields name the batch for ever (`BatchNumber`). A reply finds its waiting client through them, whichever
 replica decided the batch. Engine entries are those with the engine's own operations: where there are some, the state
@@ -63,8 +63,12 @@ from epaxos.ids import BatchNumber
 VERSION: Final = 1
 TIMED_VERSION: Final = 2
 """The version of a batch with a time."""
-LAST_VERSION: Final = 3
+LAST_VERSION: Final = 6
 """The last cluster version that changed the result of a command."""
+_VERSIONS: Final = (VERSION, TIMED_VERSION, 3, LAST_VERSION)
+"""The versions of batches. A release refuses those that it does not know, so the others are never written."""
+_OF_CLUSTER: Final = tuple(max(v for v in _VERSIONS if v <= max(at, TIMED_VERSION)) for at in range(LAST_VERSION + 1))
+"""cluster version -> the version of its batches."""
 TIME_MAX: Final = (1 << 48) - 1
 """The last time that a batch can have. The first is 1."""
 TIMED_SINCE: Final = 2
@@ -204,8 +208,8 @@ class Batch:
         else:
             version, flags, origin, entries, incarnation, number = HEADER.unpack_from(data)
             time_ms = 0
-        if not VERSION <= version <= LAST_VERSION or flags:
-            known = f"{VERSION} to {LAST_VERSION}"
+        if version not in _VERSIONS or flags:
+            known = ", ".join(map(str, _VERSIONS))
             raise ProtocolError(f"batch version {version}, flags {flags}; this release knows {known}, flags 0")
         self.data = data
         self.name = BatchNumber(origin, incarnation, number)
@@ -259,7 +263,7 @@ class Batch:
 
 def _header(name: BatchNumber, engine_entries: int, time_ms: int, version: int) -> bytes:
     origin, incarnation, number = name
-    version = min(max(version, TIMED_VERSION), LAST_VERSION)
+    version = _OF_CLUSTER[min(version, LAST_VERSION)]
     if not time_ms and version == TIMED_VERSION:
         return HEADER.pack(VERSION, 0, origin, engine_entries, incarnation, number)
     numbers = (number & 0xFFFFFFFF, number >> 32, time_ms & 0xFFFF, time_ms >> 16)
