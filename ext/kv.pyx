@@ -49,7 +49,7 @@ from bisect import bisect_left, insort
 from os import urandom
 
 from epaxos.command import Entry as CommandEntry
-from epaxos.kv.commands import operations, registry, strings
+from epaxos.kv.commands import operations, registry
 from epaxos.kv import machine as pure, slow_log
 from epaxos.kv.keyspace import budget, expires, events, store
 from epaxos.kv.keyspace.order import Order
@@ -79,8 +79,6 @@ cdef enum:
     TYPED = 0x80
     OPTIONS = 0xF0
 
-    MAX_VALUE_BYTES = 1 << 25
-
     FORM_BYTES = 10  # `lifetimes.SET_FORM`, and what its first two bytes mean
     FORM_NX = 1
     FORM_XX = 2
@@ -89,10 +87,7 @@ cdef enum:
 
 cdef int64_t GRACE_MS = expires.GRACE_MS
 cdef Py_ssize_t SHORT_BYTES = budget.SHORT_BYTES, FRAME_BYTES = budget.FRAME_BYTES
-cdef bytes NOT_AN_INTEGER = store.refuse(operations.NOT_AN_INTEGER).reply
-cdef bytes OVERFLOW = store.refuse(operations.OVERFLOW).reply
-cdef bytes TOO_LONG = store.refuse(strings.TOO_LONG).reply
-cdef bytes WRONG_TYPE = store.WRONG_TYPE
+cdef Py_ssize_t MUTABLE_BYTES = store.MUTABLE_BYTES
 cdef object new_tuple = tuple.__new__  # the constructor of a NamedTuple is Python code
 cdef frozenset READING = frozenset([spec.op for spec in registry.SPECS.values() if "readonly" in spec.flags])
 
@@ -399,7 +394,7 @@ cdef class Kv:
         cdef Outcome outcome
         if PyDict_Size(self.followed) and op in registry.OPERATIONS:
             self.pure.store.event = registry.OPERATIONS[op].event
-        if op == SET and not options & ~SET_OPTIONS and not (options & SET_GET and self.is_long(walk, first, end)):
+        if op == SET and not options & ~SET_OPTIONS and not (options & SET_GET and self.is_unusual(walk, first, end)):
             return self.set(at, options, out)
         if op in (HSET, SADD, LPUSH, RPUSH, XADD, ZADD) and end == first + 1 and not options & ~TYPED:
             outcome = add_to_container(self.pure.store, self.values, op, at, out)
@@ -410,22 +405,22 @@ cdef class Kv:
         if op == GET or op == MGET:
             if out == NULL and walk.table[first].flags & READ:
                 return 0
-            if self.is_long(walk, first, end):
+            if self.is_unusual(walk, first, end):
                 return self.run_pure(walk, first, end, out)
         if op == GET:
-            return self.get_string(at, out)
-        if op == INCRBY and at.payload_bytes == sizeof(int64_t):
-            return self.incrby(at, out)
+            return say_bulk(out, self.look(at))
+        if op == INCRBY and at.payload_bytes == sizeof(int64_t) and self.incrby(at, out):
+            return 0
         if op == SETNX:
             return self.setnx(at, out)
         if op == DEL:
             return self.delete(walk, first, end, out)
         if op == EXISTS:
             return self.exists(walk, first, end, out)
-        if op == APPEND:
-            return self.append(at, out)
-        if op == STRLEN:
-            return self.strlen(at, out)
+        if op == APPEND and self.append(at, out):
+            return 0
+        if op == STRLEN and self.strlen(at, out):
+            return 0
         if op == MGET:
             return self.mget(walk, first, end, out)
         if op == MSET:
@@ -456,13 +451,15 @@ cdef class Kv:
             at += entries
         return count > 0
 
-    cdef inline bint is_long(self, const Walk *walk, uint32_t first, uint32_t end) noexcept:
-        """True if a reply with the strings of these keys may count against the budget, which `run_pure` keeps."""
+    cdef inline bint is_unusual(self, const Walk *walk, uint32_t first, uint32_t end) noexcept:
+        """True if a value of these keys is not `bytes`, or if they may count against the budget of `run_pure`."""
         cdef Py_ssize_t size = FRAME_BYTES * (end - first + 1)
         cdef PyObject *value
         for i in range(first, end):
             value = self.look(part(walk, i))
-            if value != NULL and not wrong_type(value):
+            if is_not_bytes(value):
+                return True
+            if value != NULL:
                 size += PyBytes_GET_SIZE(<bytes>value)
         return size > SHORT_BYTES
 
@@ -512,10 +509,6 @@ cdef class Kv:
         """The value under the key, borrowed, or NULL."""
         return self.values.look(at.key, at.key_bytes, at.hash)
 
-    cdef inline int get_string(self, Part at, Buffer *out) except -1:
-        cdef PyObject *value = self.look(at)
-        return say_bytes(out, WRONG_TYPE) if wrong_type(value) else say_bulk(out, value)
-
     cdef int set(self, Part at, uint8_t flags, Buffer *out) except -1:
         cdef PyObject *before
         if not flags & (SET_NX | SET_XX | SET_GET):
@@ -524,8 +517,6 @@ cdef class Kv:
         before = self.look(at)
         cdef bint refused = (flags & SET_NX and before != NULL) or (flags & SET_XX and before == NULL)
         if flags & SET_GET:
-            if wrong_type(before):
-                return say_bytes(out, WRONG_TYPE)
             say_bulk(out, before)
         else:
             say_bulk(out, NULL) if refused else say(out, b"+OK\r\n", 5)
@@ -582,50 +573,51 @@ cdef class Kv:
             count += self.look(part(walk, i)) != NULL
         return say_number(out, c":", count)
 
-    cdef int incrby(self, Part at, Buffer *out) except -1:
+    # The next three return False if they leave the command to `run_pure`.
+
+    cdef bint incrby(self, Part at, Buffer *out) except -1:
         cdef PyObject *before = self.look(at)
         cdef int64_t value = 0, increment, after
         cdef char digits[DIGITS]
-        if wrong_type(before):
-            return say_bytes(out, WRONG_TYPE)
+        if is_not_bytes(before):
+            return False
         if before != NULL and not parse_i64(PyBytes_AS_STRING(<bytes>before), PyBytes_GET_SIZE(<bytes>before), &value):
-            return say_bytes(out, NOT_AN_INTEGER)
+            return False
         memcpy(&increment, at.payload, sizeof(increment))
         after = <int64_t>(<uint64_t>value + <uint64_t>increment)
         if (value < 0) == (increment < 0) and (after < 0) != (value < 0):
-            return say_bytes(out, OVERFLOW)
+            return False
         self.put(at, PyBytes_FromStringAndSize(digits, write_i64(digits, after)))
-        return say_number(out, c":", after)
+        say_number(out, c":", after)
+        return True
 
-    cdef int append(self, Part at, Buffer *out) except -1:
+    cdef bint append(self, Part at, Buffer *out) except -1:
         cdef bytes value
         cdef PyObject *before = self.look(at)
-        cdef Py_ssize_t size = 0
-        if wrong_type(before):
-            return say_bytes(out, WRONG_TYPE)
-        if before != NULL:
-            size = PyBytes_GET_SIZE(<bytes>before)
-        if size + at.payload_bytes > MAX_VALUE_BYTES:
-            return say_bytes(out, TOO_LONG)
+        if is_not_bytes(before):
+            return False
+        cdef Py_ssize_t size = 0 if before == NULL else PyBytes_GET_SIZE(<bytes>before)
+        if size + at.payload_bytes >= MUTABLE_BYTES:
+            return False
         value = PyBytes_FromStringAndSize(NULL, size + at.payload_bytes)
         if before != NULL:
             memcpy(PyBytes_AS_STRING(value), PyBytes_AS_STRING(<bytes>before), size)
         memcpy(PyBytes_AS_STRING(value) + size, at.payload, at.payload_bytes)
         self.put(at, value)
-        return say_number(out, c":", size + at.payload_bytes)
+        say_number(out, c":", size + at.payload_bytes)
+        return True
 
-    cdef int strlen(self, Part at, Buffer *out) except -1:
+    cdef bint strlen(self, Part at, Buffer *out) except -1:
         cdef PyObject *value = self.look(at)
-        if wrong_type(value):
-            return say_bytes(out, WRONG_TYPE)
-        return say_number(out, c":", 0 if value == NULL else PyBytes_GET_SIZE(<bytes>value))
+        if is_not_bytes(value):
+            return False
+        say_number(out, c":", 0 if value == NULL else PyBytes_GET_SIZE(<bytes>value))
+        return True
 
     cdef int mget(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:
-        cdef PyObject *value
         say_number(out, c"*", end - first)
         for i in range(first, end):
-            value = self.look(part(walk, i))
-            say_bulk(out, NULL if wrong_type(value) else value)
+            say_bulk(out, self.look(part(walk, i)))
         return 0
 
     cdef int mset(self, const Walk *walk, uint32_t first, uint32_t end, Buffer *out) except -1:

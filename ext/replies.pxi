@@ -22,8 +22,8 @@ cdef int say_number(Buffer *out, char kind, int64_t value) except -1:
     return buffer_append(out, line, size + 2)
 
 
-cdef inline bint wrong_type(PyObject *value) noexcept:
-    """Is there a value that is no string?"""
+cdef inline bint is_not_bytes(PyObject *value) noexcept:
+    """True if there is a value, and it is a container or a `MutableString`."""
     return value != NULL and not PyBytes_CheckExact(<object>value)
 
 

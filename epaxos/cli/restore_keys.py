@@ -34,7 +34,7 @@ from epaxos.client.lock import TOKEN_SUFFIX
 from epaxos.config import Config
 from epaxos.config.security import PREFIX_BYTES_MAX
 from epaxos.errors import ConfigError, EpaxosError, Refused, Rejected
-from epaxos.kv.keyspace.store import Store
+from epaxos.kv.keyspace.store import Store, String
 from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.rebuild import Write, writes_of
@@ -303,7 +303,7 @@ class KeyRestore(KeyWriter):
             raise ConfigError(f"the token base is a number from 1 to {TOKEN_BASE_MAX}, above every token ever given")
         super().__init__(config, dry_run=choices.dry_run)
         self.names = [name for name in store.values if name.startswith(prefixes)]
-        self.names.sort(key=lambda name: not isinstance(store.values[name], bytes) or name in store.expires)
+        self.names.sort(key=lambda name: not isinstance(store.values[name], String) or name in store.expires)
         self.counts = Counter(dict.fromkeys(OUTCOMES, 0))
         """The number of keys with each outcome so far."""
         self.named: dict[str, list[str]] = {outcome: [] for outcome in OUTCOMES if outcome != "restored"}
@@ -337,7 +337,7 @@ class KeyRestore(KeyWriter):
         """Yield the keys that the cluster has to judge."""
         for name in self.names:
             value, expiry_ms, mode = self._store.values[name], self._store.expires.get(name), self._mode(name)
-            head = value[:_HEAD_BYTES] if isinstance(value, bytes) else b""
+            head = bytes(value[:_HEAD_BYTES]) if isinstance(value, String) else b""
             if self._is_native_lock(name):
                 self._note(name, "locks")
             elif mode.startswith("counter"):
@@ -381,7 +381,7 @@ class KeyRestore(KeyWriter):
 
     def _matches(self, name: bytes, pattern: str) -> bool:
         value = self._store.values.get(name)
-        return isinstance(value, bytes) and re.match(pattern.encode(), value[:_HEAD_BYTES]) is not None
+        return isinstance(value, String) and re.match(pattern.encode(), value[:_HEAD_BYTES]) is not None
 
 
 def _is_plain(key: Key) -> bool:

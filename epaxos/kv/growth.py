@@ -12,14 +12,14 @@ from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.commands.within import inner
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
-from epaxos.kv.keyspace.store import Store
+from epaxos.kv.keyspace.store import Store, String
 from epaxos.kv.lua.keys import names_its_keys
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.parser import parse
 from epaxos.kv.lua.run import PROCESS
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.scripting.scripts import WITH_SOURCE
-from epaxos.kv.scripting.stored import CACHED
+from epaxos.kv.scripting.stored import source_of
 from epaxos.packing import unpack_commands
 
 _ELEMENT_BYTES: Final = 200
@@ -43,7 +43,7 @@ def _added(store: Store, entry: Entry) -> int:
     value = store.values.get(entry.key)
     size = len(value) if isinstance(value, Sized) else 0
     if entry.op in _COPYING:
-        return size if isinstance(value, bytes) else size * _ELEMENT_BYTES
+        return size if isinstance(value, String) else size * _ELEMENT_BYTES
     args = unpack_args(entry.payload) or [b""]
     return max(0, (parse_i64(args[0]) or 0) // _PADDING[entry.op] - size)
 
@@ -59,7 +59,7 @@ def is_harmless_script(store: Store, entry: Entry) -> bool:
         return True
     if entry.op == Op.EVAL or entry.flags & WITH_SOURCE:
         return _is_harmless(args[0])
-    source = store.scripts.get(CACHED + args[0]) or store.scripts.get(args[0])
+    source = source_of(store.scripts.get, args[0])
     return source is None or _is_harmless(source)  # clients need the NOSCRIPT
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import hiredis
 
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Hash, List, Value
+from epaxos.kv.keyspace.store import Hash, List, String, Value
 from epaxos.kv.keyspace.stream import MAX_ID, Stream
 from epaxos.kv.keyspace.stream_ids import show
 
@@ -35,9 +35,9 @@ EMPTY_STREAM: Final = Write("XGROUP CREATE", (b"", b"0", b"MKSTREAM")), Write("X
 
 def writes_of(value: Value, most_bytes: int) -> Iterator[Write]:
     """Yield the commands that build a value. Each adds at most `most_bytes` of data, or one element."""
-    if isinstance(value, bytes):
+    if isinstance(value, String):
         for at in range(0, len(value) or 1, most_bytes):
-            yield Write("APPEND" if at else "SET", (value[at : at + most_bytes],))
+            yield Write("APPEND" if at else "SET", (bytes(value[at : at + most_bytes]),))
     elif isinstance(value, Stream):
         yield from _stream_writes(value)
     elif isinstance(value, Hash):

@@ -39,9 +39,9 @@ def double(value: float, dialect: int) -> bytes:
     return b",%b\r\n" % digits if dialect == 3 else bulk(digits)
 
 
-def bulk(value: bytes | None) -> bytes:
+def bulk(value: bytes | bytearray | None) -> bytes:
     """Return a string of bytes, or the null reply of RESP2."""
-    return NIL if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
+    return NIL if value is None else b"$%d\r\n%b\r\n" % (len(value), value)  # type: ignore[str-format]
 
 
 def array(replies: Iterable[bytes]) -> bytes:

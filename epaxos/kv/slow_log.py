@@ -17,6 +17,7 @@ from epaxos.kv.commands.operations import Misfit, unpack_args
 from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.commands.within import inner
 from epaxos.kv.keyspace.codes import Op
+from epaxos.kv.scripting.scripts import WITH_LIMIT
 
 SLOW_US: Final = 10_000
 """A command that runs this long is logged. This value and the next three are the defaults of Redis."""
@@ -71,7 +72,8 @@ def _words(command: Command) -> list[bytes]:
             first = inner(first)
     name = OPERATIONS[first.op].name.encode() if first.op in OPERATIONS else b"unknown"
     if first.op in _SCRIPTS or first.op == Op.KEYS:
-        return [name, *(unpack_args(first.payload) or ())]
+        words = unpack_args(first.payload) or []
+        return [name, *(words[:-1] if first.flags & WITH_LIMIT else words)]
     return [name, *dict.fromkeys(entry.key for entry in command if not entry.flags & WHOLE)]
 
 

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Final
 
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Hash, List, Set, Value
+from epaxos.kv.keyspace.store import Hash, List, Set, String, Value
 from epaxos.kv.keyspace.stream import MAX_ID, Stream
 
 SAMPLES_MAX: Final = 1_000
@@ -26,7 +26,7 @@ _OVERHEAD: Final[dict[type[Value], tuple[int, int]]] = {
 
 def usage(key: bytes, value: Value, samples: int) -> int:
     """Return the bytes of a key and its value. The first `samples` elements stand for all, and 0 means the most."""
-    if isinstance(value, bytes):
+    if isinstance(value, String):
         return _STRING_BYTES + len(key) + len(value)
     key_bytes, element_bytes = _OVERHEAD[type(value)]
     count = len(value.entries if isinstance(value, Stream) else value)

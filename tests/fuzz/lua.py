@@ -16,12 +16,13 @@ from types import FunctionType
 from typing import Final
 from unittest.mock import patch
 
-from epaxos.command import WHOLE, Batch, Entry
+from epaxos.command import LAST_VERSION, WHOLE, Batch, Entry
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.lua import run
 from epaxos.kv.machine import PyKv
+from epaxos.kv.scripting.scripts import WITH_LIMIT
 from epaxos.packing import pack_commands
 from tests.fuzz.lua_programs import wild_program
 
@@ -50,19 +51,20 @@ def words_of(data: bytes) -> tuple[bytes, ...]:
     return wild_program(lambda count: next(choices, 0) % count).encode(), b"0"
 
 
-def batch_of(words: tuple[bytes, ...], version: int = 3, number: int = 1) -> Batch:
-    """Return a batch with one EVAL on the whole state."""
-    packed = pack_commands(bytes(16), [(Entry(Op.EVAL, WHOLE, b"", pack_args(words)),)])
+def batch_of(words: tuple[bytes, ...], version: int = 3, number: int = 1, *, steps: int = 0) -> Batch:
+    """Return a batch with one EVAL on the whole state, which may bring a limit of steps."""
+    flags, words = (WHOLE | WITH_LIMIT, (*words, b"%d" % steps)) if steps else (WHOLE, words)
+    packed = pack_commands(bytes(16), [(Entry(Op.EVAL, flags, b"", pack_args(words)),)])
     return Batch.of(BatchNumber(0, 1, number), packed, time_ms=1_700_000_000_000, version=version)
 
 
 def check(data: bytes) -> bytes:
     """Run one input, and return its reply."""
     words = words_of(data)
-    batch = batch_of(words)
+    batch = batch_of(words, LAST_VERSION, steps=run.STEPS // SCALE)
     one, other = PyKv(), PyKv()
     with (
-        patch.multiple(run, STEPS=run.STEPS // SCALE, BYTES=run.BYTES // SCALE),
+        patch.multiple(run, OBJECTS=run.OBJECTS // SCALE, BYTES=run.BYTES // SCALE),
         patch("epaxos.kv.scripting.scripts._FAULTS", ()),
     ):
         (reply,) = one.apply_batch(batch, [1])

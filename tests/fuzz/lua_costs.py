@@ -8,6 +8,8 @@ import sys
 import time
 from typing import Final
 
+from epaxos.command import LAST_VERSION
+from epaxos.config.limits import LimitsConfig
 from epaxos.kv.machine import PyKv
 from tests.fuzz.lua import batch_of
 
@@ -61,6 +63,7 @@ LIGHT: Final = {
     "logarithms": ("", "math.log10(1e-300)"),
     "long match": ("local s = ('a'):rep(6e7)", "s:find('a*')"),
     "calls": ("", "redis.call('hincrby', 'h', 'f', 1)"),
+    "new keys": ("local n = 0", "n = n + 1 redis.call('sadd', n, 1)"),
     "library depth": ("", "tostring(setmetatable({}, {__tostring = tostring}))"),
     "large read": (_LIST + " redis.call('set', 1, ('a'):rep(9e5))", "redis.call('mget', unpack(t, 1, 1000))"),
     "deep reply": ("local t = ('a'):rep(3e7) for _ = 1, 120 do t = {t} end", "return t"),
@@ -70,8 +73,9 @@ LIGHT: Final = {
 
 
 def _measure(name: str, source: str) -> None:
+    batch = batch_of((source.encode(), b"0"), LAST_VERSION, steps=LimitsConfig().script_steps)
     before_kib, began_s = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, time.process_time()
-    (reply,) = PyKv().apply_batch(batch_of((source.encode(), b"0")), [1])
+    (reply,) = PyKv().apply_batch(batch, [1])
     used_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
     print(f"{name:18}{time.process_time() - began_s:5.1f} s{used_kib // 1024:5} MiB  {reply[:70]!r}", flush=True)
 

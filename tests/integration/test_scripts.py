@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 import trio
@@ -11,11 +12,14 @@ from trio.testing import MockClock
 from epaxos.config import Config
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting.calls import sha1
+from epaxos.kv.scripting.scripts import LIMIT_SINCE
 from epaxos.kv.server.scripts import Scripts
 from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked, running
+from tests.support.fake_replica import request
+from tests.support.gateway import Site
 from tests.support.kv import LIMITS
 
 pytestmark = pytest.mark.trio
@@ -45,17 +49,14 @@ async def cluster(autojump_clock: MockClock, cluster_text: ClusterText, chance: 
 
 async def ask(cluster: Cluster, name: str, *words: bytes) -> bytes:
     replica = cluster.replicas[name]
-    command = Scripts(replica.config.secret, cluster.machines[name].script).command(words, LIMITS)
+    scripts = Scripts(replica.config.secret, cluster.machines[name].script, lambda: LIMIT_SINCE, steps=lambda: 100_000)
+    command = scripts.command(words, LIMITS)
     assert isinstance(command, tuple)
     with trio.fail_after(60):
         return await replica.dispatcher.ask_packed(pack_commands(replica.config.secret, [command]))
 
 
-async def test_replicas_agree_on_whatever_scripts_do(
-    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("epaxos.kv.lua.run.STEPS", 100_000)
-
+async def test_replicas_agree_on_whatever_scripts_do(autojump_clock: MockClock, cluster: Cluster) -> None:
     async def send(name: str, script: str) -> None:
         for keys in ((b"n", b"l"), (b"m", b"l")):
             await ask(cluster, name, b"eval", script.encode(), b"2", *keys)
@@ -94,3 +95,27 @@ async def test_evalsha_is_ordered_against_loads_and_flushes_elsewhere(
     await trio.sleep(10)
     assert {reply[:1] for reply in replies} == {b":", b"-"}
     assert len({machine.digest() for machine in cluster.machines.values()}) == 1
+
+
+async def test_the_limit_of_steps_travels_with_the_script(
+    autojump_clock: MockClock, cluster: Cluster, nursery: trio.Nursery
+) -> None:
+    """The setting differs between replicas, changes, and has another value when a restart runs the log again."""
+    source = b"redis.call('incr', KEYS[1]) for _ = 1, 10000 do end return ARGV"
+    sites = {name: Site(nursery, replica) for name, replica in cluster.replicas.items()}
+
+    async def run(name: str, steps: int, *script: bytes) -> bytes:
+        sites[name].gateway.reload(replace(cluster.config, limits=replace(cluster.config.limits, script_steps=steps)))
+        stream = await sites[name].connect()
+        await stream.send_all(request(*script, b"1", b"n", b"a"))
+        return bytes(await stream.receive_some())
+
+    undone = b"-ERR the script was undone: it takes too many steps for limits.script_steps = 10000\r\n"
+    for script in ((b"eval", source), (b"evalsha", sha1(source))):
+        assert await run("CA", 10_000, *script) == undone
+        assert await run("VA", 50_000, *script) == await run("CA", 50_000, *script) == b"*1\r\n$1\r\na\r\n"
+    for _ in range(2):
+        await trio.sleep(10)
+        assert [machine.get(b"n") for machine in cluster.machines.values()] == [b"4"] * 3
+        await cluster.stop()
+        await cluster.start()

@@ -177,7 +177,7 @@ def getex(call: Call) -> bytes:
     """GETEX with an option: `persist`, or one of `CLOCKS` and its number."""
     if call.args != [b"persist"] and (len(call.args) != 2 or call.args[0] not in CLOCKS):
         raise Misfit
-    value = call.store.get(call.key, bytes)
+    value = call.store.string(call.key)
     if value is None:
         return replies.NIL
     reply = call.bulk(value)
@@ -218,7 +218,7 @@ def setex(call: Call) -> bytes:
     expires_at_ms = number
     if how < KEEP:
         expires_at_ms = expiry_of(SET_NAMES[how], CLOCKS[b"px"], number, store.now_ms)
-    before = call.bulk(store.get(key, bytes)) if options & GET else None
+    before = call.bulk(store.string(key)) if options & GET else None
     refused = bool(options & (NX if key in store.values else XX))
     if not refused:
         store.put(key, value)

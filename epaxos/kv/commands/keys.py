@@ -11,7 +11,7 @@ from epaxos.kv.commands.registry import ALL, GENERIC, NONE, SERVER, TWO
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import matching
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import NAMES, Hash, Value, refuse
+from epaxos.kv.keyspace.store import NAMES, Hash, String, Value, refuse
 from epaxos.kv.keyspace.stream import MAX_ID, Stream
 
 _DB_MAX: Final = (1 << 31) - 1
@@ -112,7 +112,7 @@ def _copy_options(call: Call) -> bool:
     return replace
 
 
-def _contents(call: Call, value: Value) -> Iterator[Collection[bytes]]:
+def _contents(call: Call, value: Value) -> Iterator[Collection[String]]:
     """Yield the strings that a copy of the value adds to a snapshot."""
     if isinstance(value, Stream):
         yield [fields for _, fields in call.budget.each(value.entries.walk(0, MAX_ID))]
@@ -122,7 +122,7 @@ def _contents(call: Call, value: Value) -> Iterator[Collection[bytes]]:
     elif isinstance(value, Hash):
         yield from (value, value.values())
     else:
-        yield (value,) if isinstance(value, bytes) else value.scores if isinstance(value, SortedSet) else value
+        yield (value,) if isinstance(value, String) else value.scores if isinstance(value, SortedSet) else value
 
 
 @SERVER.command(0x13, "dbsize 1 1.0.0 readonly fast", NONE)

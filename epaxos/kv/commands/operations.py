@@ -20,7 +20,7 @@ from epaxos.kv import replies
 from epaxos.kv.keyspace.budget import FRAME_BYTES, Budget
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import C, Refusal, Set, Store, T, refuse
+from epaxos.kv.keyspace.store import C, Refusal, Set, Store, String, refuse
 
 TYPED: Final = OPTION_4
 """The reply may use types that only RESP3 has, because the client speaks it."""
@@ -99,13 +99,13 @@ class Call(NamedTuple):
         """The budget of the command."""
         return self.store.budget
 
-    def bulk(self, value: bytes | None) -> bytes:
+    def bulk(self, value: String | None) -> bytes:
         """Return a stored string as a reply. Raises Refusal over the budget, so call it before any change."""
         if value is not None:
             self.store.budget.send(len(value) + FRAME_BYTES)
         return replies.bulk(value)
 
-    def bulks(self, values: Collection[bytes | None]) -> bytes:
+    def bulks(self, values: Collection[String | None]) -> bytes:
         """As `bulk`, for an array."""
         self.store.budget.work(len(values))
         self.store.budget.send(sum(map(len, filter(None, values))) + FRAME_BYTES * len(values))
@@ -115,7 +115,7 @@ class Call(NamedTuple):
         """As `bulk`, for a set."""
         return replies.members(list(self.budget.reply(values)), 3 if self.typed else 2)
 
-    def value(self, kind: type[T]) -> T:
+    def value(self, kind: type[C]) -> C:
         """Return the value of the key to look at, or an empty one. Raises Refusal for another type."""
         value = self.store.get(self.key, kind)
         return kind() if value is None else value

@@ -8,26 +8,30 @@ from typing import Final
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import NOT_AN_INTEGER, OVERFLOW, SYNTAX_ERROR, Call, Misfit
 from epaxos.kv.commands.registry import ALL, BITMAP, EVERY_OTHER, STRING, operation
-from epaxos.kv.keyspace.budget import BYTES_A_STEP
+from epaxos.kv.keyspace.budget import BYTES_A_STEP, IN_PLACE_SINCE
 from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_OPTIONS, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN, format_float, is_infinite, parse_float, parse_i64, round_float
-from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, refuse
+from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, String, refuse
 
 _DECIMAL_STEPS: Final = 4096
 TOO_LONG: Final = b"string exceeds maximum allowed size (proto-max-bulk-len)"
 
 
+def _string(call: Call) -> String:
+    return call.store.string(call.key) or b""
+
+
 @STRING.command(Op.GET, "get 2 1.0.0 readonly fast", raw=True)
 def get(call: Call) -> bytes:
     """Get the value of a key."""
-    return call.bulk(call.store.get(call.key, bytes))
+    return call.bulk(call.store.string(call.key))
 
 
 @operation(Op.SET, grows=True, raw=True, options=SET_OPTIONS)
 def set_(call: Call) -> bytes:
     """SET."""
     _, flags, key, value = call.command[0]
-    before = call.bulk(call.store.get(key, bytes)) if flags & SET_GET else None
+    before = call.bulk(call.store.string(key)) if flags & SET_GET else None
     refused = bool(flags & (SET_NX if key in call.store.values else SET_XX))
     if not refused:
         call.store.put_new(key, value)
@@ -55,7 +59,7 @@ def incrby(call: Call) -> bytes:
     _, _, key, payload = call.command[0]
     if len(payload) != INCREMENT.size:
         raise Misfit
-    value = call.store.get(key, bytes)
+    value = call.store.string(key)
     before = 0 if value is None else parse_i64(value)
     if before is None:
         raise refuse(NOT_AN_INTEGER)
@@ -77,26 +81,21 @@ STRING.alias(
 @STRING.command(Op.APPEND, "append 3 2.0.0 write denyoom fast", raw=True)
 def append(call: Call) -> bytes:
     """Append to the value of a key."""
-    _, _, key, suffix = call.command[0]
-    before = call.store.get(key, bytes) or b""
-    if len(before) + len(suffix) > MAX_VALUE_BYTES:
-        raise refuse(TOO_LONG)
-    call.budget.work(len(before) // BYTES_A_STEP)
-    call.store.put(key, before + suffix)
-    return replies.integer(len(before) + len(suffix))
+    length = len(_string(call))
+    return replies.integer(_overwrite(call, length, length, call.args[0]))
 
 
 @STRING.command(Op.STRLEN, "strlen 2 2.2.0 readonly fast", raw=True)
 def strlen(call: Call) -> bytes:
     """Get the length of the value of a key."""
-    return replies.integer(len(call.store.get(call.key, bytes) or b""))
+    return replies.integer(len(_string(call)))
 
 
 @STRING.command(Op.MGET, "mget -2 1.0.0 readonly fast", ALL, raw=True)
 def mget(call: Call) -> bytes:
     """Get the values of keys, all at one moment."""
     values = map(call.store.values.get, call.keys)
-    return call.bulks([value if isinstance(value, bytes) else None for value in values])
+    return call.bulks([value if isinstance(value, String) else None for value in values])
 
 
 @STRING.command(Op.MSET, "mset -3 1.0.1 write denyoom", EVERY_OTHER, raw=True, event=b"set")
@@ -119,7 +118,7 @@ def msetnx(call: Call) -> bytes:
 @STRING.command(0x0C, "getdel 2 6.2.0 write fast")
 def getdel(call: Call) -> bytes:
     """Delete a key and return its value."""
-    reply = call.bulk(call.store.get(call.key, bytes))
+    reply = call.bulk(call.store.string(call.key))
     call.store.drop(call.key)
     return reply
 
@@ -128,7 +127,7 @@ def getdel(call: Call) -> bytes:
 def getrange(call: Call) -> bytes:
     """Get a part of the value of a key."""
     first, last = call.integer(0), call.integer(1)
-    value = call.value(bytes)
+    value = _string(call)
     if first < 0 and last < 0 and first > last:
         return replies.bulk(b"")
     first, last = (max(at + len(value), 0) if at < 0 else at for at in (first, last))
@@ -146,28 +145,25 @@ def setrange(call: Call) -> bytes:
     if offset < 0:
         raise refuse(b"offset is out of range")
     part = call.args[1]
-    value = call.value(bytes)
-    if not part:
-        return replies.integer(len(value))
-    return replies.integer(_overwrite(call, value, offset, part))
+    length = len(_string(call))
+    return replies.integer(_overwrite(call, length, offset, part) if part else length)
 
 
-def _overwrite(call: Call, value: bytes, offset: int, part: bytes) -> int:
-    """Store `value` with `part` at `offset`, and return the new length. Raises Refusal."""
+def _overwrite(call: Call, length: int, offset: int, part: bytes) -> int:
+    """Put `part` at `offset` of a string of this length, and return the new length. Raises Refusal."""
     if offset + len(part) > MAX_VALUE_BYTES:
         raise refuse(TOO_LONG)
-    call.budget.work(len(value) // BYTES_A_STEP)
-    view, gap = memoryview(value), max(offset - len(value), 0)
-    call.budget.grow(gap)
-    after = b"".join((view[:offset], bytes(gap), part, view[offset + len(part) :]))
-    call.store.put(call.key, after)
-    return len(after)
+    if call.store.version < IN_PLACE_SINCE:
+        call.budget.work(length // BYTES_A_STEP)
+    call.budget.grow(max(offset - length, 0))
+    call.store.overwrite(call.key, offset, part)
+    return max(length, offset + len(part))
 
 
 @STRING.command(0x0F, "incrbyfloat 3 2.6.0 write denyoom fast")
 def incrbyfloat(call: Call) -> bytes:
     """Increment the value of a key by a decimal number."""
-    before = call.store.get(call.key, bytes)
+    before = call.store.string(call.key)
     text = add_decimals(
         call, parse_decimal(call, b"0" if before is None else before), parse_decimal(call, call.args[0])
     )
@@ -175,7 +171,7 @@ def incrbyfloat(call: Call) -> bytes:
     return replies.bulk(text)
 
 
-def parse_decimal(call: Call, text: bytes, otherwise: bytes = b"value is not a valid float") -> Fraction | None:
+def parse_decimal(call: Call, text: String, otherwise: bytes = b"value is not a valid float") -> Fraction | None:
     """Return the number, or None for infinity. Raises Refusal."""
     # Only parsing shows what a number costs, so the budget must have room for the most expensive one.
     call.budget.require(_DECIMAL_STEPS)
@@ -204,11 +200,11 @@ def setbit(call: Call) -> bytes:
     at, mask = _bit(call)
     if call.args[1] not in (b"0", b"1"):
         raise refuse(b"bit is not an integer or out of range")
-    value = call.value(bytes)
+    value = _string(call)
     before = int.from_bytes(value[at : at + 1])
     after = before | mask if call.args[1] == b"1" else before & ~mask
     if after != before or at >= len(value):
-        _overwrite(call, value, at, after.to_bytes())
+        _overwrite(call, len(value), at, after.to_bytes())
     return replies.integer(bool(before & mask))
 
 
@@ -216,7 +212,7 @@ def setbit(call: Call) -> bytes:
 def getbit(call: Call) -> bytes:
     """Get a bit of a string."""
     at, mask = _bit(call)
-    return replies.integer(bool(int.from_bytes(call.value(bytes)[at : at + 1]) & mask))
+    return replies.integer(bool(int.from_bytes(_string(call)[at : at + 1]) & mask))
 
 
 def _bit(call: Call) -> tuple[int, int]:
@@ -230,7 +226,7 @@ def _bit(call: Call) -> tuple[int, int]:
 @BITMAP.command(0x1B, "bitcount -2 2.6.0 readonly", since=3)
 def bitcount(call: Call) -> bytes:
     """Count the set bits of a string, or of a part of it (BYTE, BIT)."""
-    value = call.store.get(call.key, bytes)
+    value = call.store.string(call.key)
     if value is None:
         return replies.integer(0)
     if len(call.args) not in (0, 2, 3):

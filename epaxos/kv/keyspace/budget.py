@@ -6,7 +6,7 @@ replicas refuse the same writes. That is why the bounds are no settings, and why
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sized
 from typing import Final, TypeVar
 
 from epaxos.command import READ, Command
@@ -16,6 +16,8 @@ T = TypeVar("T")
 W = TypeVar("W", bound=Collection[bytes])
 
 SINCE: Final = 3
+IN_PLACE_SINCE: Final = 6
+"""Below this cluster version, a change of a part of a string counts as a copy of all of it."""
 STEPS: Final = 10_000_000
 """The work of one command, transaction or script. A step is about one element."""
 BYTES_A_STEP: Final = 4096
@@ -36,7 +38,9 @@ _UNBOUNDED: Final = 1 << 200
 class Budget:
     """The remaining allowances of the running command and its batch. Methods that charge raise Refusal."""
 
-    __slots__ = ("_bounded", "_compiled", "_growth", "_replied", "_short_growth", "grown", "reply_bytes", "steps")
+    __slots__ = (
+        "_added", "_bounded", "_compiled", "_growth", "_replied", "_short_growth", "grown", "reply_bytes", "steps",
+    )  # fmt: skip
 
     def __init__(self, version: int = 0) -> None:
         self.begin_batch(version)
@@ -53,6 +57,7 @@ class Budget:
         """Begin a command of the batch."""
         self.steps, self.reply_bytes = (STEPS, REPLY_BYTES) if self._bounded else (_UNBOUNDED, _UNBOUNDED)
         self._short_growth = SHORT_BYTES
+        self._added = 0
         self._compiled: set[bytes] = set()
         self.grown = 0
         """The sum of the charges of `grow`."""
@@ -66,10 +71,16 @@ class Budget:
             reads = _only_reads(command)
             self._replied[reads] = self._replied.get(reads, 0) + len(reply)
 
+    def add(self, steps: int) -> None:
+        """Add the steps that a script may take. The scripts of a transaction get them once, and share them."""
+        if steps > self._added:
+            self.steps += steps - self._added
+            self._added = steps
+
     def work(self, steps: int) -> None:
         """Charge steps."""
         if steps > self.steps:
-            raise refuse(b"over budget: more than %d steps, not applied. Work in smaller parts" % STEPS)
+            raise refuse(b"over budget: more than %d steps, not applied. Work in smaller parts" % (STEPS + self._added))
         self.steps -= steps
 
     def require(self, steps: int) -> None:
@@ -117,7 +128,7 @@ class Budget:
             self.steps = max(self.steps - steps, 0)
             self.work(1)
 
-    def store(self, args: Collection[bytes]) -> None:
+    def store(self, args: Collection[Sized]) -> None:
         """Charge for copies of these elements, with their overhead in memory."""
         self.work(len(args))
         self.grow(sum(map(len, args)) + 4 * FRAME_BYTES * len(args))

@@ -37,7 +37,7 @@ _CONVERTED: Final = 640
 """The most digits that Python converts at once, however it is configured."""
 
 
-def parse_i64(text: bytes) -> int | None:
+def parse_i64(text: bytes | bytearray) -> int | None:
     """Return the 64-bit integer of `text`, or None unless it has the canonical form: no `+`, space or leading zero."""
     if not 1 <= len(text) <= 20:
         return None
@@ -48,14 +48,14 @@ def parse_i64(text: bytes) -> int | None:
     return value if I64_MIN <= value <= I64_MAX else None
 
 
-def parse_float(text: bytes) -> Fraction | None:
+def parse_float(text: bytes | bytearray) -> Fraction | None:
     """Return the value of a decimal number, or of a hexadecimal one in C's form, rounded to extended precision.
 
     Returns None for a text that is not a number, and for a value out of range.
     """
     if len(text) >= _FLOAT_BYTES:
         return None
-    found = _DECIMAL.fullmatch(text) or _HEX.fullmatch(text)
+    found = _DECIMAL.fullmatch(bytes(text)) or _HEX.fullmatch(bytes(text))
     if found is None:
         return None
     sign, whole, part, alone, power = found.groups()
@@ -74,7 +74,7 @@ def parse_float(text: bytes) -> Fraction | None:
     return value or None
 
 
-def is_infinite(text: bytes) -> bool:
+def is_infinite(text: bytes | bytearray) -> bool:
     """True if the text is a form of infinity."""
     return _INFINITY.fullmatch(text) is not None
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from epaxos.kv.lua import loops, operators
 from epaxos.kv.lua.loops import Statement
 from epaxos.kv.lua.operators import Evaluator, Field, Frame, Many, Site, Store, TailCall
-from epaxos.kv.lua.run import VALUES_A_STEP, Exhausted, LuaError, Rules, Run, Value
+from epaxos.kv.lua.run import FUNCTION_OBJECTS, VALUES_A_STEP, LuaError, Rules, Run, TooDeep, Value
 from epaxos.kv.lua.syntax import (
     Assign,
     Binary,
@@ -129,7 +129,7 @@ class _Compiler:
                     frame[place] = [frame[place]]
                 run.depth -= depth
                 if run.depth < 0:
-                    raise Exhausted("its calls are nested too deeply")
+                    raise TooDeep
                 results = run_block(frame)
                 run.depth += depth
                 if results is None:
@@ -142,7 +142,13 @@ class _Compiler:
 
     def _closure(self, body: Body) -> Evaluator:
         self._steps += self._surcharge(_CLOSURE_STEPS + len(body.captured) // 4)
-        return compile_body(body, self._globals, self._rules)
+        make, objects = compile_body(body, self._globals, self._rules), FUNCTION_OBJECTS + len(body.captured) // 4
+
+        def closure(f: Frame) -> Function:
+            f[RUN].create(objects)
+            return make(f)
+
+        return closure
 
     def _surcharge(self, steps: int) -> int:
         """See `Run.surcharge`."""

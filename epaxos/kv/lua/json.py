@@ -8,7 +8,7 @@ from typing import Final
 from epaxos.kv.lua import values
 from epaxos.kv.lua.arguments import bad_argument, need_string
 from epaxos.kv.lua.numbers import INF, parse, show
-from epaxos.kv.lua.run import BYTES_A_STEP, ENTRY_BYTES, LuaError, Run, Value
+from epaxos.kv.lua.run import BYTES_A_STEP, ENTRY_BYTES, TABLE_OBJECTS, LuaError, Run, Value
 from epaxos.kv.lua.values import NULL, Function, Table
 
 MAX_DEPTH: Final = 1000
@@ -166,6 +166,7 @@ class _Reader:
             if depth == MAX_DEPTH:
                 raise LuaError(b"Found too many nested data structures (%d)" % (depth + 1))
             self._at += 1
+            self._run.create(TABLE_OBJECTS)
             return self._object(depth + 1) if sign == b"{" else self._array(depth + 1)
         word = _WORD.match(self._text, self._at)
         found = word or self._number(self._text, self._at)

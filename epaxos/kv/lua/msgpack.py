@@ -8,7 +8,7 @@ from typing import Final
 from epaxos.kv.lua.arguments import bad_argument, need_string
 from epaxos.kv.lua.json import list_size
 from epaxos.kv.lua.numbers import INF
-from epaxos.kv.lua.run import ENTRY_BYTES, LuaError, Run, Value
+from epaxos.kv.lua.run import ENTRY_BYTES, TABLE_OBJECTS, LuaError, Run, Value
 from epaxos.kv.lua.values import Function, Table
 
 MAX_DEPTH: Final = 16
@@ -162,6 +162,7 @@ class _Reader:
         return self.data[self.at - size : self.at]
 
     def _table(self, size: int, depth: int, *, is_map: bool) -> Table:
+        self._run.create(TABLE_OBJECTS)
         table = Table()
         for at in range(size):
             key = self.value(depth + 1) if is_map else at + 1.0

@@ -154,7 +154,7 @@ def new_table(fields: Sequence[tuple[Evaluator | None, Evaluator]], site: Site) 
     """Return a table constructor. A field without a key is a `Many`; only the last field gives all its values."""
 
     def make(f: Frame) -> Value:
-        keyed = Table()
+        keyed = table_of(f[0], [])
         array: list[Value] = []
         for at, (key, value) in enumerate(fields, 1):
             if key is not None:

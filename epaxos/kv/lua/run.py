@@ -2,8 +2,10 @@
 
 A step is about the work of one operation in the source. Everything that takes time is counted in steps, and everything
 that takes memory in bytes: strings when they are made, tables when they grow in one go. What is counted depends on the
-script and its data alone, so a script ends at the same point everywhere. These numbers are no settings for that reason.
-A step allocates at most about 64 bytes, so the steps also bound small tables, closures and frames.
+script and its data alone, and the limit of steps travels with the script. So it ends at the same point everywhere.
+
+A step allocates at most about 64 bytes. That bounds small tables and closures only while the steps are few, so a run
+with a limit of its own also counts these *objects*.
 """
 
 from __future__ import annotations
@@ -23,9 +25,13 @@ Value = Any
 F = TypeVar("F", bound=Callable[..., Any])
 
 STEPS: Final = 3_000_000
-"""The steps of a script. They take 0.3 s to 2 s."""
+"""The steps of a script that brings no limit, as below cluster version 6."""
 BYTES: Final = 1 << 27
 """The bytes that a script makes in all, whether it still needs them or not."""
+OBJECTS: Final = 3_000_000
+"""The objects of about 64 bytes that it makes in all."""
+MEMORY_STEPS: Final = 30_000_000
+"""With a limit above this, `BYTES` and `OBJECTS` grow in proportion. Otherwise they would end a longer job instead."""
 FRAMES: Final = 16_000
 """The depth of calls of Lua functions, in about frames of Python. A simple function takes sixteen."""
 LEVELS: Final = 10_000
@@ -42,12 +48,23 @@ COMPARED_A_STEP: Final = 2048
 """Strings are compared much faster than they are made."""
 ENTRY_BYTES: Final = 64
 """The bytes that are charged for one entry of a table."""
+ENTRY_OBJECTS: Final = 2
+TABLE_OBJECTS: Final = 5
+FUNCTION_OBJECTS: Final = 12
+"""The objects that count for a new entry of a table, a table and a function."""
 VALUES_A_STEP: Final = 8
 """The number of arguments, results or variables that are copied in a step."""
 
 
 class Exhausted(Exception):
     """The script has reached a limit. No `pcall` catches it."""
+
+
+class TooDeep(Exhausted):
+    """The script has reached `FRAMES` or `LEVELS`, which more steps would not help."""
+
+    def __init__(self) -> None:
+        super().__init__("its calls are nested too deeply")
 
 
 class LuaError(Exception):
@@ -95,7 +112,7 @@ CURRENT: Final = Rules({}, surcharges=True)
 class Run:
     """One run of a script."""
 
-    __slots__ = ("bytes", "depth", "globals", "host", "levels", "random", "rules", "steps", "walked")
+    __slots__ = ("bytes", "depth", "globals", "host", "levels", "objects", "random", "rules", "steps", "walked")
 
     def __init__(self, globals_: dict[bytes, Value], host: Any = None, rules: Rules = CURRENT) -> None:
         """`globals_` are global variables of this run alone. `host` is for functions of the embedding program."""
@@ -103,6 +120,7 @@ class Run:
         self.host = host
         self.steps = STEPS
         self.bytes = BYTES
+        self.objects = sys.maxsize
         self.depth = FRAMES
         self.levels = LEVELS
         self.rules = rules
@@ -110,6 +128,11 @@ class Run:
         """The state of `math.random`, once the script has used it."""
         self.walked: dict[Value, Value] = {}
         """A shared table -> this run's own view of it, with the position of `next`."""
+
+    def allow(self, steps: int) -> None:
+        """Set the limit of steps, and those of memory that follow from it."""
+        scale = max(steps, MEMORY_STEPS)
+        self.steps, self.bytes, self.objects = steps, BYTES * scale // MEMORY_STEPS, OBJECTS * scale // MEMORY_STEPS
 
     def work(self, steps: int) -> None:
         """Count steps. Raises Exhausted."""
@@ -130,6 +153,12 @@ class Run:
         if size > BYTES_A_STEP:
             self.work(size // BYTES_A_STEP)
 
+    def create(self, objects: int) -> None:
+        """Count new objects. Raises Exhausted."""
+        self.objects -= objects
+        if self.objects < 0:
+            raise Exhausted("it takes too much memory")
+
     def surcharge(self, steps: int, size: int = 0) -> None:
         """Count steps and bytes that are free below cluster version 3. Raises Exhausted."""
         if self.rules.surcharges:
@@ -141,7 +170,7 @@ class Run:
         """Count one of `LEVELS`. The caller gives it back, or the `pcall` that catches an error. Raises Exhausted."""
         self.levels -= 1
         if self.levels < 0:
-            raise Exhausted("its calls are nested too deeply")
+            raise TooDeep
 
 
 class _Process:

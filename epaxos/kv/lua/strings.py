@@ -9,7 +9,7 @@ from epaxos.kv.lua import values
 from epaxos.kv.lua.arguments import MISSING, bad_argument, need_int, need_number, need_string
 from epaxos.kv.lua.numbers import INF, show, to_int
 from epaxos.kv.lua.patterns import Matcher, Pattern, read
-from epaxos.kv.lua.run import BYTES_A_STEP, LuaError, Run, Value
+from epaxos.kv.lua.run import BYTES_A_STEP, FUNCTION_OBJECTS, LuaError, Run, Value
 from epaxos.kv.lua.values import Function, Table
 
 _SPECIAL: Final = re.compile(rb"[\^$*+?.(\[%-]")
@@ -126,6 +126,7 @@ def read_unanchored(run: Run, pattern: bytes) -> Pattern:
 def gmatch(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a function that gives one match after the other."""
     text, pattern = need_string(b"gmatch", arguments, 0), need_string(b"gmatch", arguments, 1)
+    run.create(FUNCTION_OBJECTS)
     matcher, at = Matcher(run, run.rules.pick(read_unanchored)(run, pattern), text), 0
 
     def following(run: Run, arguments: list[Value]) -> list[Value]:

@@ -7,7 +7,16 @@ from types import FunctionType
 from typing import Final
 
 from epaxos.kv.lua import numbers
-from epaxos.kv.lua.run import COMPARED_A_STEP, ENTRY_BYTES, VALUES_A_STEP, OperationError, Run, Value
+from epaxos.kv.lua.run import (
+    COMPARED_A_STEP,
+    ENTRY_BYTES,
+    ENTRY_OBJECTS,
+    TABLE_OBJECTS,
+    VALUES_A_STEP,
+    OperationError,
+    Run,
+    Value,
+)
 
 Function = Callable[[Run, list[Value]], list[Value]]
 """A function of Lua: it takes the arguments and returns the results."""
@@ -80,6 +89,7 @@ class Table:
         if key in self.hash:
             self.hash[key] = value
         elif value is not None:
+            run.create(ENTRY_OBJECTS)
             if len(self.hash) >= self._room:
                 self.hash = {each: held for each, held in self.hash.items() if held is not None}
                 self._room = 2 * len(self.hash) + 8
@@ -95,6 +105,7 @@ class Table:
         elif self.hash and float(at) in self.hash:
             run.rules.pick(Table.set_again)(self, run, float(at), value)
         elif value is not None:
+            run.create(ENTRY_OBJECTS)
             array.append(value)
             while self.hash and self.hash.get(float(len(array) + 1)) is not None:
                 array.append(self.hash.pop(float(len(array) + 1)))
@@ -185,6 +196,7 @@ READONLY: Final = b"Attempt to modify a readonly table"
 def table_of(run: Run, array: list[Value]) -> Table:
     """Return a new table with these values."""
     run.make(ENTRY_BYTES * len(array))
+    run.create(TABLE_OBJECTS)
     while array and array[-1] is None:
         array.pop()
     return Table(array)

@@ -10,11 +10,11 @@ from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES, READ, WHOLE, Command
 from epaxos.kv import replies
 from epaxos.kv.commands.registry import OPERATIONS, apply
 from epaxos.kv.keyspace.access_rules import refusal_reason
-from epaxos.kv.keyspace.budget import OVER
+from epaxos.kv.keyspace.budget import IN_PLACE_SINCE, OVER
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
-from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store
-from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, Exhausted, LuaError, Run, Value
+from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store, String
+from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, ENTRY_OBJECTS, Exhausted, LuaError, Run, Value
 from epaxos.kv.lua.values import Table, to_string
 from epaxos.kv.parse.commands import arity_fits, packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
@@ -82,6 +82,10 @@ class Host:
         """Take back all changes."""
         self._journal.undo()
 
+    def close(self) -> None:
+        """End the run, whatever its outcome."""
+        self._journal.close()
+
     def publish(self) -> None:
         """Publish the messages of the script: it is not undone any more."""
         for command in self._messages:
@@ -103,8 +107,9 @@ class Host:
             elif key not in self._keys:
                 raise UndeclaredKey
             value = self._store.values.get(key)
-            if isinstance(value, bytes):
-                steps += (len(value) + len(payload)) // (BYTES_A_STEP * COPIED_A_STEP)
+            if isinstance(value, String):
+                copied = len(value) if self.version < IN_PLACE_SINCE else 0
+                steps += (copied + len(payload)) // (BYTES_A_STEP * COPIED_A_STEP)
             elif value is not None and not is_fast:
                 steps += size_of(value) // COPIED_A_STEP
             if not flags & READ:
@@ -187,6 +192,8 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
         return fault(b"ERR Wrong number of args calling Redis command from script")
     if spec.shape is Shape.LOCAL or "noscript" in spec.flags:
         return _local(run, name, args)
+    if "readonly" not in spec.flags:  # the store, the journal or the list of messages may keep each word
+        run.create(2 * ENTRY_OBJECTS * len(args))
     command = plan(args, _LIMITS[host.dialect])  # with every check that a command of a client passes
     if isinstance(command, Refused):
         return from_reply(run, command.reply)

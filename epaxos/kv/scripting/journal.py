@@ -1,7 +1,7 @@
 """The undo journal of a script: it records the script's changes, so that they can be undone.
 
 Most commands of scripts change a few elements, and only those are kept as they were. Behind any other command the whole
-value is: it is copied once.
+value is: it is copied once. The store itself records the parts of strings that it overwrites.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from typing import Final, NamedTuple
 
 from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.registry import OPERATIONS, Undo
+from epaxos.kv.keyspace.budget import BYTES_A_STEP, IN_PLACE_SINCE
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Container, Hash, List, Mark, Set, Store, Value
+from epaxos.kv.keyspace.store import Container, Edit, Hash, List, Mark, Set, Store, String, Value
 from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.lua.run import Run
 
@@ -107,14 +108,24 @@ class Journal:
         """The keys with a `_Whole`. Later changes of them need no step."""
         self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}
         """The expiry time and the marks of each key before its first change."""
+        self._edits: list[Edit] = []
+        store.edits = self._edits
+
+    def close(self) -> None:
+        """Stop recording."""
+        self._store.edits = None
 
     def keep(self, run: Run, key: bytes, op: int, payload: bytes) -> int:
         """Take note that a command is about to change `key`. Return how many elements were copied."""
         if key in self._whole:
             return 0
         value = self._store.values.get(key)
+        if value is None and op == Op.DEL:  # queues delete several keys for each job, and most do not exist
+            return 0
         self._keep_rest(key)
-        if value is None or isinstance(value, bytes):
+        if value is None or isinstance(value, String):
+            if value is not None and self._store.version >= IN_PLACE_SINCE:
+                run.work(len(value) // BYTES_A_STEP)  # the first change in place may need a copy
             self._keep_whole(key, value)
             return 0
         args, undo = unpack_args(payload) or [], OPERATIONS[op].undo
@@ -156,6 +167,8 @@ class Journal:
 
     def undo(self) -> None:
         """Give all keys back what they had."""
+        for edit in reversed(self._edits):
+            edit.undo()
         for step in reversed(self._steps):
             step.undo(self._store)
         for key, (expires_at_ms, marks) in self._rest.items():

@@ -10,9 +10,10 @@ What a script does depends on the cluster version of its batch, since replicas o
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Final
 
-from epaxos.command import OPTION_1, READ, WHOLE
+from epaxos.command import OPTION_1, OPTION_2, READ, WHOLE
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, TYPED, Call, Misfit
 from epaxos.kv.commands.registry import operation
@@ -22,7 +23,7 @@ from epaxos.kv.keyspace.refusal import Refusal, refuse
 from epaxos.kv.keyspace.store import Store
 from epaxos.kv.lua.lexer import Malformed
 from epaxos.kv.lua.library import constants
-from epaxos.kv.lua.run import CURRENT, PROCESS, Exhausted, LuaError, Run
+from epaxos.kv.lua.run import CURRENT, PROCESS, Exhausted, LuaError, Run, TooDeep
 from epaxos.kv.lua.script import Script, Scripts
 from epaxos.kv.lua.values import Table, first
 from epaxos.kv.parse.table import TABLE, Shape
@@ -41,6 +42,15 @@ _START_STEPS: Final = 50
 
 WITH_SOURCE: Final = OPTION_1
 """The EVALSHA has the source in place of the SHA1, and caches it. It writes the whole state."""
+WITH_LIMIT: Final = OPTION_2
+"""The last word is the limit of steps: `limits.script_steps` of the replica that took the command from its client.
+
+If each replica read its own setting, one could undo a script that another has applied: while the setting is changed,
+or when a restart runs the log again.
+"""
+LIMIT_SINCE: Final = 6
+"""The first cluster version with `WITH_LIMIT`."""
+_OPTIONS: Final = TYPED | WITH_LIMIT
 
 NO_SCRIPT: Final = replies.error(b"NOSCRIPT No matching script. Please use EVAL.")
 _UNDECLARED_KEY: Final = replies.error(b"ERR the script was undone: it touches a key that it does not name")
@@ -54,19 +64,19 @@ stop them at every start. Exceptions that depend on the machine, like MemoryErro
 """
 
 
-@operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True)
+@operation(Op.EVAL, -3, keys=ANY, grows=True, since=2, timed=True, options=_OPTIONS)
 def eval_(call: Call) -> bytes:
     """EVAL: run a script and return its reply."""
     return _evaluate(call, call.args[0])
 
 
-@operation(Op.EVAL_RO, -3, keys=ANY, since=2, timed=True)
+@operation(Op.EVAL_RO, -3, keys=ANY, since=2, timed=True, options=_OPTIONS)
 def eval_ro(call: Call) -> bytes:
     """EVAL_RO. `Host` refuses its writes."""
     return eval_.run(call)
 
 
-@operation(Op.EVALSHA, -3, keys=ANY, grows=True, since=stored.CACHE_SINCE, timed=True, options=TYPED | WITH_SOURCE)
+@operation(Op.EVALSHA, -3, keys=ANY, grows=True, since=stored.CACHE_SINCE, timed=True, options=_OPTIONS | WITH_SOURCE)
 def evalsha(call: Call) -> bytes:
     """EVALSHA: run a script of the cache."""
     flags = call.command[0].flags
@@ -80,7 +90,7 @@ def evalsha(call: Call) -> bytes:
     return eval_.run(call)
 
 
-@operation(Op.EVALSHA_RO, -3, keys=ANY, since=stored.CACHE_SINCE, timed=True, options=TYPED | WITH_SOURCE)
+@operation(Op.EVALSHA_RO, -3, keys=ANY, since=stored.CACHE_SINCE, timed=True, options=_OPTIONS | WITH_SOURCE)
 def evalsha_ro(call: Call) -> bytes:
     """EVALSHA_RO. `Host` refuses its writes."""
     return evalsha.run(call)
@@ -88,17 +98,24 @@ def evalsha_ro(call: Call) -> bytes:
 
 def _evaluate(call: Call, source: bytes) -> bytes:
     store, _, args, command = call
-    count = parse_i64(args[1])
+    limit = 0
+    if command[0].flags & WITH_LIMIT:
+        limit, args = call.positive(-1), args[:-1]
+    count = parse_i64(args[1]) if len(args) > 1 else None
     if count is None or not 0 <= count <= len(args) - 2:
         raise Misfit
+    store.budget.add(limit)
     store.budget.work(_START_STEPS)
     script = _compile(store, source)
     host = Host(store, command)
     host.may_write = host.may_write and not script.only_reads
     globals_ = {b"KEYS": Table(args[2 : 2 + count]), b"ARGV": Table(args[2 + count :])}
     run = Run(globals_, host, _scripts(store.version).rules)
+    if limit:
+        run.allow(limit)
     run.steps = steps = min(run.steps, store.budget.steps)
-    reply = PROCESS.contain(run, lambda: _run(call, script, source, run))
+    with closing(host):
+        reply = PROCESS.contain(run, lambda: _run(call, script, source, run, limit))
     store.budget.work(min(steps - run.steps, store.budget.steps))
     return reply
 
@@ -113,7 +130,7 @@ def _compile(store: Store, source: bytes) -> Script:
     return script
 
 
-def _run(call: Call, script: Script, source: bytes, run: Run) -> bytes:
+def _run(call: Call, script: Script, source: bytes, run: Run, limit: int) -> bytes:
     """Return the reply of a script. Undo the script if it cannot end."""
     host: Host = run.host
     try:
@@ -126,7 +143,8 @@ def _run(call: Call, script: Script, source: bytes, run: Run) -> bytes:
     except UndeclaredKey:
         reply = _UNDECLARED_KEY
     except Exhausted as error:
-        reply = replies.error(b"ERR the script was undone: %b" % str(error).encode())
+        setting = b" for limits.script_steps = %d" % limit if limit and not isinstance(error, TooDeep) else b""
+        reply = replies.error(b"ERR the script was undone: %b%b" % (str(error).encode(), setting))
     except Refusal as refusal:
         reply = refusal.reply
     except _FAULTS:

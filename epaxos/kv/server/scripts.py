@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from epaxos.command import READ, Command, Entry, whole
+from epaxos.config.limits import LimitsConfig
 from epaxos.config.security import UserConfig
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import TYPED, pack_args
@@ -29,8 +30,8 @@ from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.encode import NOT_AN_INTEGER
 from epaxos.kv.parse.items import Item, Local, Packed, ParseLimits, Refused
 from epaxos.kv.scripting.calls import sha1
-from epaxos.kv.scripting.scripts import KEPT, NO_SCRIPT, WITH_SOURCE, compiled
-from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES, LOADED_BYTES, MAX_LOADED
+from epaxos.kv.scripting.scripts import KEPT, LIMIT_SINCE, NO_SCRIPT, WITH_LIMIT, WITH_SOURCE, compiled
+from epaxos.kv.scripting.stored import CACHE_SINCE, CACHED, FLUSHES, LOADED_BYTES, MAX_LOADED, source_of
 from epaxos.packing import pack_commands
 
 KNOWN_BYTES: Final = 1 << 24
@@ -105,15 +106,18 @@ class Scripts:
         widened: Callable[[bytes], None] = lambda name: None,
         token_base: Callable[[], int] = int,
         loaded_share: Callable[[], float] = float,
+        steps: Callable[[], int] = lambda: LimitsConfig().script_steps,
     ) -> None:
         """`stored` reads `Store.scripts`, `version` returns the cluster version. `widened` is called with the SHA1 of a
-        script that has to touch the whole state. `loaded_share` returns `stored.loaded_share`."""
+        script that has to touch the whole state. `loaded_share` returns `stored.loaded_share`, and `steps` the
+        present `limits.script_steps`."""
         self._secret = secret
         self._stored = stored
         self._version = version
         self._widened = widened
         self._token_base = token_base
         self._loaded_share = loaded_share
+        self._steps = steps
         self._known: defaultdict[str, _Known] = defaultdict(_Known)
         """The name of a restricted user, or "" for all others -> the scripts that it has sent."""
         self._flushes = 0
@@ -192,10 +196,13 @@ class Scripts:
             return _NEGATIVE if count < 0 else _TOO_MANY
         only_reads = verb.endswith(b"_ro")
         flags = (READ if only_reads or not count else 0) | (TYPED if limits.dialect == 3 else 0)
+        words = args[2:]
+        if self._version() >= LIMIT_SINCE:
+            flags, words = flags | WITH_LIMIT, [*words, b"%d" % self._steps()]
         by_source, by_name = (Op.EVAL_RO, Op.EVALSHA_RO) if only_reads else (Op.EVAL, Op.EVALSHA)
 
         def packed(op: int, script: bytes, option: int = 0) -> Command:
-            payload = pack_args((script, *args[2:]))
+            payload = pack_args((script, *words))
             keys = args[3 : 3 + count] or [b""]  # without keys it reads one that does not exist
             return tuple(Entry(op, flags | option, key, b"" if i else payload) for i, key in enumerate(keys))
 
@@ -248,8 +255,8 @@ class Scripts:
     def _source(self, name: bytes, owner: str) -> bytes | None:
         if not _SHA1.fullmatch(name):
             return None
-        places = self._stored(CACHED + name), self._stored(name), self._known[owner].sources.get(name)
-        return next((source for source in places if source is not None), None)
+        source = source_of(self._stored, name)
+        return self._known[owner].sources.get(name) if source is None else source
 
     def _know(self, source: bytes, owner: str) -> Refused | None:
         """Remember a script. Return the reply if it is malformed."""

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
-from epaxos.command import Batch
+from epaxos.command import LAST_VERSION, Batch
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.store import List
-from epaxos.kv.lua.run import STEPS, Run
+from epaxos.kv.lua.run import MEMORY_STEPS, STEPS, Run
 from epaxos.kv.lua.script import Scripts
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting import scripts
@@ -124,6 +124,45 @@ def test_the_scripts_of_a_transaction_share_its_budget(monkeypatch: pytest.Monke
     kv = PyKv()
     (found,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), together, time_ms=1, version=3), [1])
     assert found.count(b"-ERR") == 3 and kv.get(b"n") == b"2"
+
+
+def test_a_limit_of_steps_is_added_to_the_budget_of_a_transaction_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 1_000)
+    source = "redis.call('incr', KEYS[1]) for _ = 1, 10000 do end"
+    (entry,) = evaluated(source, b"n", args=(b"50000",))
+    together = exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [(entry._replace(flags=scripts.WITH_LIMIT),)] * 5)
+    kv = PyKv()
+    kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), pack_commands(bytes(16), [together]), 0, 1, LAST_VERSION), [1])
+    assert kv.get(b"n") == b"2"
+
+
+HOARDS = (
+    *("t = {t}", "t = {a = t}", "t[#t + 1] = n", "t[-n] = n", "local u = t t = function() return u end"),
+    *("t[n] = ('a'):gmatch('')", "t[n] = cjson.decode('[[[[[]]]]]')", r"t[n] = cmsgpack.unpack('\145\145\145\144')"),
+    *("redis.call('sadd', n, 1)", "redis.call('publish', 'c', n)", "t[n] = redis.call('time')"),
+)
+
+
+@pytest.mark.parametrize("statement", HOARDS)
+def test_many_steps_do_not_let_a_script_fill_the_memory(statement: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.kv.lua.run.OBJECTS", 10_000)
+    source = f"local t = {{}} for n = 1, 1e9 do {statement} end".encode()
+    tracemalloc.start()
+    try:
+        (found,) = PyKv().apply_batch(batch_of((source, b"0"), LAST_VERSION, steps=1_000_000), [1])
+        assert tracemalloc.get_traced_memory()[1] < 10_000 * 256
+    finally:
+        tracemalloc.stop()
+    assert found == UNDONE + b"it takes too much memory for limits.script_steps = 1000000\r\n"
+
+
+@pytest.mark.parametrize("source", [b"local s = ('a'):rep(1500)", b"for _ = 1, 300 do local t = {} end"])
+def test_a_higher_limit_of_steps_allows_more_memory(source: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.kv.lua.run.OBJECTS", 1_000)
+    monkeypatch.setattr("epaxos.kv.lua.run.BYTES", 1_000)
+    for times, expected in ((1, UNDONE), (2, b"$-1")):
+        batch = batch_of((source, b"0"), LAST_VERSION, steps=times * MEMORY_STEPS)
+        assert PyKv().apply_batch(batch, [1])[0].startswith(expected)
 
 
 def test_a_copy_for_undoing_is_counted_and_del_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -216,7 +216,25 @@ def test_loaded_scripts_are_a_part_of_the_state(make: Any) -> None:
     assert kv.script(sha1(source)) is None and kv.digest() == empty
 
 
-def test_loaded_scripts_have_a_bound(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("limits", [{"LOADED_BYTES": 20, "CACHED_BYTES": 30}, {"MAX_LOADED": 2, "MAX_CACHED": 3}])
+def test_a_flood_of_scripts_displaces_no_loaded_one_and_keeps_none_out(
+    make: Any, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int]
+) -> None:
+    for name, value in limits.items():
+        monkeypatch.setattr(stored, name, value)
+    kv = make()
+    for number in range(10, 60):
+        source = b"return %d" % number
+        load = (Entry(Op.SCRIPT_LOAD, 0, b"x", pack_args([source])),)
+        calls = [whole(evaluated(sha1(each).decode(), op=Op.EVALSHA)) for each in (source, b"return 10")]
+        replies = run(kv, load, *calls, version=stored.OVERFLOW_SINCE)
+        assert replies == [b"$40\r\n%b\r\n" % sha1(source), b":%d\r\n" % number, b":10\r\n"]
+    copy = PyKv()
+    copy.load(kv.save())
+    assert len(copy.store.scripts) == 2 * (2 + 3)
+
+
+def test_loaded_scripts_are_refused_in_earlier_versions(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored, "LOADED_BYTES", 20)
     kv = make()
     loads = [(Entry(Op.SCRIPT_LOAD, 0, b"x", pack_args([b"return %d" % i])),) for i in (1, 2, 3, 1)]
