@@ -1,6 +1,6 @@
 # `make site` builds the manual. docs/site/pages.py reads the navigation from the index pages.
 site_name: epaxos
-site_description: Leaderless geo-replication for Redis clients and Python objects
+site_description: A replication engine for Python programs that run in several regions
 site_dir: build/site
 use_directory_urls: false
 strict: true

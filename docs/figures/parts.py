@@ -11,7 +11,7 @@ class Part(NamedTuple):
     is_real: bool
     """True if it needs an idle machine. A virtual one gives the same result on any."""
     command: str
-    """The arguments of `epaxos bench`. The tutorial has none."""
+    """The arguments of `epaxos bench`."""
     trial: str = ""
     """Further arguments that make it small."""
 
@@ -37,7 +37,6 @@ PARTS: Final = {
         "--runs 1 --seconds 1 --loads lone,clients,pipelined,get",
     ),
     "growth": Part(True, "growth --commands 6000000", "--commands 1"),
-    "tutorial": Part(True, ""),
     "protocols": Part(False, f"{_FIVE} --backend virtual --jobs 2", f"--protocols epaxos,raft {_SMALL}"),
     "leaders": Part(False, "compare --backend virtual --conflicts 0 --seconds 3 --seeds 3", _SMALL),
     "conflicts": Part(False, f"{_VIRTUAL} --conflicts 0,2,10,25,50,100 --seconds 14", f"--conflicts 0,100 {_SMALL}"),

@@ -8,48 +8,34 @@ from typing import Final
 from docs.figures.tables import Pieces, name_of, whole_ms
 from docs.figures.verdicts import longest_waits
 from epaxos.bench.harness import etcd
-from epaxos.bench.report.findings import Findings, Table, doubts, flaws
+from epaxos.bench.report.findings import Findings, Table, doubts
 from epaxos.bench.report.plain import Result
 from epaxos.terminal.tables import ABSENT, ms
 
 _SYSTEMS: Final = ("epaxos", "raft", etcd.NAME)
+_BACKENDS: Final = {"netem": "`tc netem`", "tun": "the router in user space", "none": "delays inside the replicas"}
 
 
-def result(load: Result) -> Pieces:
-    """Yield the one result of the first screen: at the highest load at which the machine does not limit etcd."""
-    pairs = ([cell for cell in cells if cell["protocol"] != "raft"] for cells in Findings(load).loads.values())
-    *_, (ours, theirs) = ((ours, theirs) for ours, theirs in pairs if not flaws(ours) and not doubts(theirs))
-    ours_ms, theirs_ms = (whole_ms(each["kinds"]["writes"]["p50"]) for each in (ours, theirs))
+def result(latency: Result) -> Pieces:
+    """Yield the one result of the first screen: at a load so light that the machine does not bend it."""
+    found = Findings(latency)
+    ours, raft, theirs = _latencies(found, "writes", "p50")
     yield (
-        f"In five emulated regions, at {ours['offered_per_s']:,.0f} commands/s, **the median write takes {ours_ms} ms,"
-        f" against {theirs_ms} ms in etcd**."
+        f"In five emulated regions at {found.rates[0]:.0f} commands/s, **the median write takes {ours} ms, against"
+        f" {raft} ms under Raft and {theirs} ms in etcd**."
     )
 
 
 def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
-    """Yield one table of five regions, and one of the loopback."""
-    head = list(map(name_of, _SYSTEMS))
-    latency, local = Findings(results["latency"]), Findings(results["local"])
+    """Yield where the figures come from, and one table of five regions."""
+    latency = Findings(results["latency"])
     yield (
-        f"Real processes on {hardware}. The leader is at its best site, CA. Medians are averaged over the regions. The"
-        f" load is {latency.rates[0]:.0f} commands/s: {latency.cells[0]['about']}."
+        f"Real processes on {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at its best"
+        f" site. Medians are averaged over the regions. The load is {latency.rates[0]:.0f} commands/s:"
+        f" {latency.cells[0]['about']}."
     )
-    rows = [
-        ["a write, median", *_latencies(latency, "writes", "p50")],
-        ["a read, median / p99", *_latencies(latency, "reads", "p50", "p99")],
-        [f"a local read (YCSB B, {local.rates[0]:.0f}/s), median / p99", *_latencies(local, "reads", "p50", "p99")],
-    ]
-    yield Table(["five regions, ms", *head], rows, 1)
-    medians = {(row["load"], row["system"]): row["median"] for row in results["peers"]["rows"]}
-
-    def rate(title: str, load: str) -> list[str]:
-        return [title, *(f"{medians[load, system]['per_s']:,.0f}" for system in _SYSTEMS)]
-
-    rows = [
-        rate("writes/s, 256 clients", "256 clients, one command each"),
-        rate("writes/s, 3,000 pipelined", "3 000 in flight"),
-    ]
-    yield Table(["three replicas on the loopback, 16-byte values, no conflicts", *head], rows, 1)
+    rows = [[f"a {kind}, median / p99", *_latencies(latency, f"{kind}s", "p50", "p99")] for kind in ("write", "read")]
+    yield Table(["five regions, ms", *map(name_of, _SYSTEMS)], rows, 1)
 
 
 def death(faults: Result) -> Pieces:

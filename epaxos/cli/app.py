@@ -50,7 +50,7 @@ def _version() -> str:
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
 )
 def cli() -> None:
-    """A leaderless, geo-distributed consensus engine (EPaxos) and a linearizable key-value store.
+    """A replication engine for Python programs that run in several regions.
 
     Exit codes: 0 done, 1 failed (certainly not applied), 2 usage or configuration, 3 outcome unknown, 130 interrupted.
 

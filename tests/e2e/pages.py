@@ -21,7 +21,6 @@ _FENCE: Final = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.DOTALL | re.MULTILINE
 _NAMED: Final = re.compile(r"Put this into `([\w.]+)`[^`]*\Z")
 _ERASED: Final = re.compile(r"[^\n]*\r\x1b\[2K")
 """What a terminal no longer shows: a line of progress."""
-_FIXED_QUORUM = re.compile(r"(?<=protocol) fixed quorum|(?<=epaxos) \w+(,\w+)+")
 _NUMBER: Final = re.compile(r"\d[\d.]*(?: %)?|–")
 _END: Final = "\x1e"
 
@@ -66,11 +65,11 @@ class Typed(NamedTuple):
         return cls(commands, shown, block.kind.endswith(" varies"))
 
     def alike(self, text: str) -> str:
-        """The text without what may differ: numbers, and the column of a fixed quorum in an idle cluster."""
+        """The text without what may differ: numbers, and the widths of their columns."""
         if not self.varies:
             return text
         lines = (" ".join(_NUMBER.sub("#", line).split()) for line in text.splitlines())
-        return "\n".join(re.sub("-[- ]*-", "-", _FIXED_QUORUM.sub("", line)) for line in lines)
+        return "\n".join(re.sub("-[- ]*-", "-", line) for line in lines)
 
 
 def type_into_a_shell(typed: Sequence[Typed], folder: Path, *, within_s: float) -> Iterator[str]:

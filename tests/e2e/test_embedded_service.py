@@ -1,4 +1,4 @@
-"""The replicated object of the README, and the web service around it, as real processes."""
+"""The replicated object of the manual, and the web service around it, as real processes."""
 
 import json
 import shutil
@@ -47,8 +47,8 @@ def test_the_blocking_form_has_the_types_of_the_methods(repository, tmp_path):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("page", ["README.md", "docs/how-to/replicate-an-object.md"])
-def test_a_page_shows_the_program_as_it_is(page, repository):
+def test_the_page_shows_the_program_as_it_is(repository):
+    page = "docs/how-to/replicate-an-object.md"
     assert (repository / "examples" / "accounts.py").read_text() in (repository / page).read_text()
 
 

@@ -27,11 +27,11 @@ def test_all_figures_are_of_one_commit(repository):
 
 def test_the_sample_report_has_every_benchmark(repository):
     report = (repository / pages.REPORT).read_text()
-    assert all(each["provenance"]["at"] in report for each in pages.read(repository).values() if each["command"])
+    assert all(each["provenance"]["at"] in report for each in pages.read(repository).values())
 
 
 def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
-    for name, *words in (shlex.split(f"{part.command} {part.trial}") for part in PARTS.values() if part.command):
+    for name, *words in (shlex.split(f"{part.command} {part.trial}") for part in PARTS.values()):
         bench.commands[name].make_context(name, words)
     assert f"{PARTS['latency'].command} --out" in (repository / "Makefile").read_text()
 
