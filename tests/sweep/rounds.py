@@ -1,0 +1,413 @@
+"""The sweep of a real data directory: `python -m tests.sweep.rounds DIR SEED TIMES`, with `intercept.c` preloaded.
+
+One directory lives through several rounds. In each, the store takes write batches until a fault strikes a system call.
+It then goes on, closes or crashes. The disk may damage a file. Two starts are struck too, and the next must find all
+that was acknowledged. Each of these steps is a dimension, and the rounds go on until all pairs of them have met.
+The threads of the store are real, so a seed does not fix their order. A failure prints what happened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import select
+import signal
+import sys
+import threading
+import traceback
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+import pytest
+import trio
+
+from epaxos.errors import StorageError
+from epaxos.storage import lmdb, syncer, wal_file, wal_store
+from epaxos.storage.identity import Owner, PeerRecord
+from epaxos.storage.volume import DirectoryVolume
+from epaxos.storage.wal_store import StoredRecords, WalStore
+from tests.support.pairs import Pairs
+from tests.sweep.disk import CRASHES, FAULTS, Disk, Strike
+from tests.sweep.model import NEWEST, RINGS, THRESHOLDS, Model
+
+OWNER = Owner(cluster="c", replica="a", members=("a", "b", "c"), protocol="p", secret="")
+ROUNDS = 6
+"""Of one directory."""
+WITHIN_S = 40
+"""For one round."""
+
+STORE_CALLS = ("write log", "sync log", "write data.mdb", "sync data.mdb")
+HARMLESS = ("none", "bit in the newest batch", "bit in an older batch")
+FATAL = {
+    "both copies": "was on this disk and is damaged|not the write-ahead log|cut short",
+    "log cut": "cut short|not the write-ahead log",
+    "log gone or older": "not the write-ahead log",
+    "bit in identity": "is damaged|written with schema",
+}
+"""Damage after which a start may be refused, and the words of the refusal."""
+
+
+class Life:
+    """A directory, from its first start on."""
+
+    def __init__(self, root: Path, rng: Random, story: list[str]) -> None:
+        self.disk = Disk(root, rng, story)
+        self.model = Model(rng)
+        self.has_sized = False
+        """This incarnation has taken a batch of the size that was asked for."""
+        self._rng, self._story, self._path = rng, story, root / "data"
+        self._log = self._path / "records" / "log"
+        self._held = contextlib.ExitStack()
+        self._older_log: bytes | None = None
+        self._is_unusable = False
+        self._has_lost_writes = False
+        self._descriptors = len(os.listdir("/proc/self/fd"))
+
+    def start(self, ring: int, worker: str, strike: Strike | None = None) -> None:
+        """Open the directory, and check what it holds. Raises StorageError."""
+        self._story.append(f"start with {strike}")
+        older_log, self.disk.strike = self.disk.read(self._log), strike
+        workers = {"worker": syncer.PureWorker} if worker == "pure" else {}
+        with (
+            mock.patch.object(WalStore, "open", partial(WalStore.open, log_bytes=ring, first_map_bytes=1 << 16)),
+            contextlib.ExitStack() as held,
+        ):
+            held.enter_context(mock.patch.object(wal_file, "Syncer", partial(syncer.Syncer, **workers)))
+            held.enter_context(mock.patch.object(os, "statvfs", self.disk.statvfs))
+            mounted = held.enter_context(DirectoryVolume(self._path).open(OWNER, map_bytes=1 << 32))
+            self._held = held.pop_all()
+        self.store, self._history, self._peers = mounted.store, mounted.disk_history, mounted.peer_records
+        self.disk.strike, self._older_log, self.has_sized = None, older_log, False
+        self.model.begin(self.store)
+        for seen in self.model.announced:
+            assert self._history.incarnation > seen.incarnation, "an incarnation is used twice"
+            assert self._history.holds(seen, self.store.reached), "peers would take the disk for an older copy"
+        assert self.model.met.items() <= self._peers.met.items(), "a peer is forgotten"
+        self.model.announced.append(self._history.seen(self.store.reached))
+
+    def struck_start(self, ring: int, worker: str, strike: Strike) -> None:
+        try:
+            self.start(ring, worker, strike)
+        except StorageError:
+            if not strike.call or strike.fault == "interrupted":
+                raise
+            self._note(strike)
+            self._restart(cuts_power=strike.fault == "power cut" or self._rng.random() < 0.3)
+        else:
+            assert strike.fault == "interrupted" or not strike.call.startswith("sync"), "a failed sync was ignored"
+            self.stop("power cut")
+
+    def work(self, case: dict, strike: Strike | None) -> None:
+        """Write groups of batches until the strike has come, and the store has coped with it."""
+        self.disk.strike = strike
+        for group in range(20):
+            with self.disk.slow({"slow log": "log", "slow table": "data.mdb"}.get(case["pace"])):
+                self._write_group(case, is_sized=group == 0 or self._rng.random() < 0.1)
+            if case["call"] == "identity":
+                self._meet()
+            self._settle()
+            if strike is None or strike.call:
+                break
+            if "data.mdb" in case["call"] or self._rng.random() < 0.2:
+                self.store.scrub()  # it begins a commit of the table
+        if strike and strike.call and strike.fault == "full" and strike.call in STORE_CALLS:
+            self._write_group(case, is_sized=False, waits=False)
+            self._while(lambda: self.disk.refusals[strike.call.split()[1]] < 2, retries=True)
+
+    def go_on(self, strike: Strike) -> None:
+        """Free space, and assert that the store catches up or has failed, as that fault demands."""
+        self._story.append("goes on")
+        self.disk.is_full = False
+        self._while(lambda: self.store.backlog_bytes, retries=strike.fault == "full")
+        looks_full = strike.call == "write data.mdb" and self.disk.free_bytes < lmdb.NEARLY_FULL_BYTES
+        if strike.fault == "error" and strike.call in STORE_CALLS and not looks_full:
+            self._while(lambda: True)
+            durable = self.store.durable
+            with pytest.raises(StorageError):
+                self.store.write(self.model.batch())
+            self.store.measure_free_space()
+            assert self.store.acknowledge() == durable, "a failed store went on"
+        elif not self.disk.has_failed_meta:
+            assert self.store.failure is None, self.store.failure
+            assert self.store.durable == len(self.model.states) - 1
+
+    def stop(self, how: str, strike: Strike | None = None) -> None:
+        self._story.append(f"{how} with {self.model.durable} of {len(self.model.states) - 1} batches acknowledged")
+        self._note(self.disk.strike)
+        self.disk.strike = strike
+        self.disk.is_dead |= how in CRASHES
+        self._held.close()
+        self._note(strike)
+        self.model.acknowledge(self.store.durable)
+        self.model.announced.append(self._history.seen(self.store.reached))
+        if self.store.failure is None:
+            assert self.store.durable == len(self.model.states) - 1, "a clean close has left batches out"
+        elif self._has_lost_writes and not self.disk.is_dead:
+            assert self.disk.read(self._path / "unusable"), "the next start would trust pages that the kernel has lost"
+        elif self.disk.is_full and not self.disk.is_dead:
+            assert "free some space" in str(self.store.failure), self.store.failure
+        self._restart(cuts_power=how == "power cut" or (strike is not None and strike.fault == "power cut"))
+
+    def look(self) -> None:
+        """Check the records as the tools read them, which changes nothing."""
+        with contextlib.closing(StoredRecords(self._log.parent)) as stored:
+            assert stored.reached == self.model.reached + self.model.check(stored)
+
+    def damage(self, damage: str, ring: int, worker: str) -> bool:
+        """Damage a file, if it has what that needs. Fatal damage is refused or loses nothing, and is then undone."""
+        path = self._path / "identity" if damage == "bit in identity" else self._log
+        intact = self.disk.read(path)
+        if damage == "none":
+            return True
+        damaged = self._damaged(damage, bytearray(intact))
+        if damaged == intact:
+            return False
+        self._story.append(damage)
+        self.disk.replace(path, damaged)
+        if damage in FATAL:
+            try:
+                self.start(ring, worker)
+            except StorageError as error:
+                assert any(words in str(error) for words in FATAL[damage].split("|")), error
+                self.disk.replace(path, intact)
+            else:
+                self.stop("kill")
+        return True
+
+    def _damaged(self, damage: str, data: bytearray) -> bytes | None:
+        rng, model = self._rng, self.model
+        if damage == "log gone or older":
+            return rng.choice((None, b"", self._older_log))
+        # Only a later batch shows that one is missing. Without that, the loss of both copies looks like a crash.
+        batches = {
+            "bit in the newest batch": [model.durable],
+            "bit in an older batch": range(1, model.durable),
+            "both copies": range(1, model.vouched + 1),
+            "log cut": range(1, min(model.vouched + 1, model.durable) + 1),
+        }.get(damage, ())
+        marks = [mark for number in batches if number and (mark := model.states[number][NEWEST]) in data]
+        if damage == "bit in identity":
+            places = [data.index(rng.choice((b'"disk": "', b'"incarnation": ', b'"reached": '))) + 11]
+        elif not marks:
+            return data
+        else:
+            mark = rng.choice(marks[-3:])
+            places = sorted({data.index(mark), data.rindex(mark)})
+        if damage == "log cut":
+            return data[: rng.choice(places)]
+        for place in places if damage == "both copies" else [rng.choice(places)]:
+            if damage in HARMLESS:  # anywhere in its page, and often in the head
+                place += rng.choice((rng.randrange(32), rng.randrange(4096))) - place % 4096
+            data[place] ^= 1 << rng.randrange(8)
+        return data
+
+    def _write_group(self, case: dict, *, is_sized: bool, waits: bool = True) -> None:
+        measure, below = THRESHOLDS[case["threshold"]]
+        sized = partial(self.model.batch, measure, below(case["ring"]) + (case["side"] == "above"))
+        group = [self.model.batch] * self._rng.choice((2, 3, 20 if case["pace"] == "slow table" else 4))
+        if is_sized:
+            group += [sized] * self._rng.choice((1, 1, 2))
+            self._rng.shuffle(group)
+        for draw in group:
+            if self.store.failure is not None:
+                return
+            self.store.write(draw())
+            self.has_sized |= draw is sized
+            if waits and case["pace"] == "one by one":
+                self._settle()
+            elif case["pace"] == "slow table":
+                self._hear(0.0002)
+        if case["pace"] == "slow table":
+            self._read()
+
+    def _read(self) -> None:
+        try:
+            self.model.check(self.store)
+        except StorageError:
+            if not self.disk.has_failed_meta:
+                raise
+
+    def _meet(self) -> None:
+        met = {f"peer {len(self._story)} {self._rng.random()}": PeerRecord(self._history.disk, 1)}
+        with contextlib.suppress(StorageError):
+            trio.run(self._peers.remember, met)
+            self.model.met |= met
+
+    def _settle(self) -> None:
+        self._while(lambda: self.store.backlog_bytes and not self.disk.is_full and not self.disk.is_dead)
+        self._read()
+
+    def _while(self, waits, *, retries: bool = False) -> None:
+        """Wait as the owner of a store does. Without `retries` only a signal of the store ends each wait."""
+        while waits() and self.store.failure is None:
+            if retries:
+                self.store.measure_free_space()
+            self._hear(0.001 if retries else None)
+
+    def _hear(self, within_s: float | None) -> None:
+        if self.disk.struck_fd in select.select([self.store, self.disk.struck_fd], [], [], within_s)[0]:
+            os.eventfd_read(self.disk.struck_fd)
+        self.model.acknowledge(self.store.acknowledge())
+
+    def _note(self, strike: Strike | None) -> None:
+        if strike is not None and strike.fault == "error" and strike.call in ("sync log", "sync data.mdb"):
+            self._has_lost_writes = True
+
+    def _restart(self, *, cuts_power: bool) -> None:
+        """Begin a new process. If the directory is marked as unusable, do as the mark says."""
+        assert len(os.listdir("/proc/self/fd")) == self._descriptors, "a descriptor was left open"
+        assert not [each for each in threading.enumerate() if each.name.startswith(("log", "committer"))]
+        self._story.append("the machine restarts" if cuts_power else "a new process")
+        self.disk.restart(cuts_power=cuts_power)
+        if self.disk.read(self._path / "unusable") is not None:
+            assert self._has_lost_writes, "the directory is marked as unusable, though the kernel has lost nothing"
+            with pytest.raises(StorageError, match="no replica may start here"):
+                self.start(RINGS[0], "pure")
+            self.disk.restart(cuts_power=True)
+            self.disk.replace(self._path / "unusable", None)
+        self._has_lost_writes = False
+
+
+class Sweep:
+    """Strikes the first call of a kind, the next time the second, and so on, until there is none."""
+
+    def __init__(self, root: Path, seed: int) -> None:
+        self.story: list[str] = []
+        self.calls: dict[tuple[str, str], int] = {}
+        """How many calls were struck, for each step and fault whose sweep has come to its end."""
+        self._root, self._rng = root, Random(seed)
+        self._numbers = Counter[tuple[str, str]]()
+        self._life: Life | None = None
+        self._rounds = 0
+
+    def round(self, case: dict) -> dict:
+        """Run a round, and return the conditions that it has reached."""
+        signal.alarm(WITHIN_S)
+        if self._rounds % ROUNDS == 0:
+            self.first_start(self._rng.choice(FAULTS))
+        self._rounds += 1
+        life, rng, reached = self._life, self._rng, dict(case)
+        self.story.append(str(case))
+        life.disk.free_bytes = case["free"]
+        life.start(case["ring"], case["worker"])
+        if case["call"] == "close":
+            life.work(case, None)
+            with self._next("close", case["fault"]) as strike:
+                life.stop("close", strike)
+            life.disk.restart(cuts_power=case["then"] == "power cut")
+        else:
+            strike = self._strike_work(case)
+            life.work(case, strike)
+            if case["then"] == "go on" and strike.call:
+                life.go_on(strike)
+                if life.store.failure is None and not life.disk.has_failed_meta:
+                    life.work(case, again := self._strike_work(case))
+                    life.go_on(again)
+            is_cut = case["fault"] == "power cut"
+            life.stop("power cut" if is_cut else rng.choice(CRASHES) if case["then"] == "go on" else case["then"])
+        if not life.has_sized:
+            del reached["threshold"], reached["side"]
+        if not strike.call:
+            del reached["call"], reached["fault"], reached["then"]
+        if not life.damage(case["damage"], case["ring"], case["worker"]):
+            del reached["damage"]
+        life.look()
+        if case["start"] != "sound":
+            with self._next("start", case["start"]) as strike:
+                life.struck_start(rng.choice(RINGS), case["worker"], strike)
+            if not strike.call:
+                del reached["start"]
+            with self._next("start", rng.choice(self.unswept("start") or FAULTS)) as strike:
+                life.struck_start(rng.choice(RINGS), case["worker"], strike)
+        return reached
+
+    def unswept(self, step: str) -> list[str]:
+        return [fault for fault in FAULTS if (step, fault) not in self.calls]
+
+    def first_start(self, fault: str) -> None:
+        """Begin a new directory, whose first start is struck."""
+        signal.alarm(WITHIN_S)
+        self.end()
+        self._life = Life(self._root, self._rng, self.story)
+        with self._next("first start", fault) as strike:
+            self._life.struck_start(RINGS[0], "compiled", strike)
+
+    def end(self) -> None:
+        """Check the directory for the last time, and remove it."""
+        if self._life is not None:
+            self._life.start(RINGS[0], "compiled")
+            self._life.stop("power cut")
+            self._life.look()
+            self._life.disk.close()
+        self._life = None
+        self.story.clear()
+
+    def _strike_work(self, case: dict) -> Strike:
+        if case["call"] == "identity":
+            calls = ("write identity.new", "open identity.new", "sync identity.new", "rename identity.new", "sync data")
+            return Strike(case["fault"], 1, calls[0] if case["fault"] == "interrupted" else self._rng.choice(calls))
+        return Strike(case["fault"], self._rng.randint(1, 3 if case["call"].startswith("sync") else 8), case["call"])
+
+    @contextlib.contextmanager
+    def _next(self, step: str, fault: str):
+        self._numbers[step, fault] += 1
+        yield (strike := Strike(fault, self._numbers[step, fault]))
+        if not strike.call:
+            self.calls[step, fault] = max(self.calls.get((step, fault), 0), self._numbers.pop((step, fault)) - 1)
+
+
+def conditions() -> Pairs:
+    pairs = Pairs(
+        threshold=THRESHOLDS,
+        side=("below", "above"),
+        ring=RINGS,
+        free=(lmdb.NEARLY_FULL_BYTES // 2, wal_store.ROOMY_BYTES // 2, wal_store.ROOMY_BYTES),
+        pace=("one by one", "slow log", "slow table"),
+        worker=("compiled", "pure"),
+        call=(*STORE_CALLS, "identity", "close"),
+        fault=FAULTS,
+        then=("go on", "close", *CRASHES),
+        damage=(*HARMLESS, *FATAL),
+        start=("sound", *FAULTS),
+    )
+    pairs.exclude(fault="interrupted", call=["sync log", "sync data.mdb"])
+    pairs.exclude(fault=list(CRASHES), then=["go on", "close"])
+    pairs.exclude(fault="power cut", then="kill")
+    pairs.exclude(call="close", then=["go on", "close"])
+    return pairs
+
+
+def main(root: Path, seed: int, times: int) -> None:
+    lmdb.RETRY_S = 0.001
+    pairs, sweep = conditions(), Sweep(root, seed)
+
+    def fail(error: BaseException | None) -> None:
+        """End at once: the threads of a store that is left open may never end."""
+        print(*sweep.story, sep="\n", file=sys.stderr)
+        traceback.print_exception(error)
+        faulthandler.dump_traceback()
+        os._exit(1)
+
+    signal.signal(signal.SIGALRM, lambda *_: fail(TimeoutError(f"a round took {WITHIN_S} s")))
+    sys.excepthook = lambda _, error, __: fail(error)
+    sys.unraisablehook = threading.excepthook = lambda raised: fail(raised.exc_value)
+    for case in pairs.cases(seed, times=times):
+        pairs.count(**sweep.round(case))
+    while faults := sweep.unswept("start") + sweep.unswept("close"):
+        case |= {"start": faults[0], "call": "close", "fault": faults[-1], "then": "power cut", "threshold": "page"}
+        pairs.count(**sweep.round(case))
+    while faults := sweep.unswept("first start"):
+        sweep.first_start(faults[0])
+    sweep.end()
+    for (step, fault), calls in sorted(sweep.calls.items()):
+        print(f"{fault} at each of the {calls} calls of a {step}")
+        assert calls, "no call was intercepted"
+    pairs.check()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))

@@ -1,0 +1,22 @@
+"""A fault at each system call of a real data directory. `rounds.py` is the sweep, and `pytest -s` shows its counts."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
+@pytest.mark.parametrize(("seed", "times"), [(1, 2), pytest.param(2, 20, marks=pytest.mark.slow)])
+def test_no_fault_of_the_disk_loses_an_acknowledged_write(seed, times, tmp_path, repository):
+    library = tmp_path / "intercept.so"
+    subprocess.run(
+        ["cc", "-O1", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("intercept.c")], check=True
+    )
+    command = [sys.executable, "-m", "tests.sweep.rounds", tmp_path / "disk", str(seed), str(times)]
+    subprocess.run(command, cwd=repository, env=os.environ | {"LD_PRELOAD": str(library)}, check=True)
