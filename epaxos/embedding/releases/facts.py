@@ -15,7 +15,7 @@ from epaxos.shell.driver import Driver
 
 
 def other_voters(driver: Driver) -> tuple[Voter, ...]:
-    """Return `Facts.others`."""
+    """Return what this replica knows of the other voters. Learners are left out, so that they pause no method."""
     differing, now_s = driver.capabilities.differing, trio.current_time()
     return tuple(
         Voter(
@@ -30,7 +30,11 @@ def other_voters(driver: Driver) -> tuple[Voter, ...]:
 
 
 def is_closing(driver: Driver) -> bool:
-    """Return `Facts.is_closing`."""
+    """True if the voters that stay are too few to save another call.
+
+    Say that VA and IR of three voters stop together. Each would count on the other to go on, and no majority would save
+    the last call of CA. So both first wait for the calls that are under way, and new calls are held back.
+    """
     roster = driver.membership.roster
     if not any(peer.report.is_stopping for peer in roster.peers.values()) or (found := roster.newest) is None:
         return False
@@ -62,7 +66,11 @@ def facts_of(driver: Driver) -> Facts:
 
 
 def announce(driver: Driver, **fields: Any) -> None:
-    """Change fields of this replica's report, and send it to the voters ahead of all later messages."""
+    """Change fields of this replica's report, and send it to the voters ahead of all later messages.
+
+    The next ping would be too late. Say that VA stops, and then answers the barrier of IR, which stops too. IR must
+    know of VA's stop by then, or it would count on VA to go on.
+    """
     roster = driver.membership.roster
     before = roster.me.report
     roster.me.report = before._replace(**fields)

@@ -44,6 +44,46 @@ class Stage(Enum):
 _STOPPING: Final = (Stage.LISTENING, Stage.STOPPING, Stage.DRAINING, Stage.SAVING)
 
 
+class Event(Enum):
+    WANTED = auto()  # a call waits for a switch, and nothing stands in its way
+    NEEDS_SNAPSHOT = auto()  # a call waits for a switch, and a snapshot must come first
+    ATTEMPT_ENDED = auto()  # the switch is made, has failed, or is wanted no more
+    SNAPSHOT_FAILED = auto()
+    STOP = auto()  # the program stops cleanly
+    HEARD = auto()  # it knows who else stops, or will learn it while it saves
+    CLOSING = auto()  # too few voters stay to save another call
+    MAY_SAVE = auto()  # no call under way has to be awaited
+    SAVED = auto()  # a majority holds a snapshot, and needs no later one
+    MORE_CALLS = auto()  # a majority holds a snapshot, which may lack the last calls
+    INTERRUPTED = auto()  # the incarnation has ended, or the stop has stalled
+
+
+_IN_A_SWITCH: Final = {Event.STOP: Stage.LISTENING, Event.INTERRUPTED: Stage.OPEN}
+_IN_A_STOP: Final = {Event.STOP: Stage.LISTENING, Event.INTERRUPTED: Stage.STOPPED}
+TRANSITIONS: Final[Mapping[Stage, Mapping[Event, Stage]]] = {
+    Stage.OPEN: {Event.WANTED: Stage.SWITCHING, Event.NEEDS_SNAPSHOT: Stage.CLOSED, **_IN_A_SWITCH},
+    Stage.CLOSED: {
+        Event.WANTED: Stage.SWITCHING,
+        Event.ATTEMPT_ENDED: Stage.OPEN,
+        Event.SNAPSHOT_FAILED: Stage.RESTING,
+        **_IN_A_SWITCH,
+    },
+    Stage.SWITCHING: {Event.ATTEMPT_ENDED: Stage.OPEN, **_IN_A_SWITCH},
+    Stage.RESTING: {Event.ATTEMPT_ENDED: Stage.OPEN, **_IN_A_SWITCH},
+    Stage.LISTENING: {Event.HEARD: Stage.STOPPING, **_IN_A_STOP},
+    Stage.STOPPING: {Event.CLOSING: Stage.DRAINING, Event.MAY_SAVE: Stage.SAVING, **_IN_A_STOP},
+    Stage.DRAINING: {Event.MAY_SAVE: Stage.SAVING, **_IN_A_STOP},
+    Stage.SAVING: {
+        Event.SAVED: Stage.STOPPED,
+        Event.MORE_CALLS: Stage.STOPPING,
+        Event.SNAPSHOT_FAILED: Stage.STOPPED,
+        **_IN_A_STOP,
+    },
+    Stage.STOPPED: _IN_A_STOP,
+}
+"""Every way in which the stage changes. An event that its stage does not list is a bug, and raises KeyError."""
+
+
 class Ask(Enum):
     """The commands that a deploy submits, beside the switch."""
 
@@ -85,7 +125,7 @@ class Facts(NamedTuple):
     others: tuple[Voter, ...]
     is_voter: bool
     is_closing: bool
-    """True if the voters that do not stop cleanly cannot commit."""
+    """True if the voters that stay are too few to save another call. `facts.is_closing` says why that matters."""
     has_quorum: bool
     is_left_behind: bool
     """True without a state, if a peer is in a later epoch. This replica cannot enter it, nor vote for a checkpoint."""
@@ -126,7 +166,12 @@ def pausers(name: str, own: str, others: tuple[Voter, ...]) -> list[Voter]:
 
 
 def may_get_snapshot(facts: Facts) -> bool:
-    """At a replica that cannot run a call: True if a snapshot from after it may come. It refuses `FETCH_S` later."""
+    """At a replica that cannot run a call: True if a snapshot from after it may come. It refuses `FETCH_S` later.
+
+    Say that all three replicas were killed, and start with the new release. None can run the old calls, so none can
+    take a snapshot after them, and they would wait for each other for ever. A replica without a quorum cannot know
+    that: those that are away may have the snapshot.
+    """
     may_be_saved = _can_save(facts, sum(each.is_loading for each in facts.others))
     return may_be_saved or facts.is_fetching or not facts.has_quorum or not facts.is_voter
 
@@ -158,27 +203,27 @@ class Deploy:
 
     def stop(self, facts: Facts) -> None:
         """Begin to have a majority save all calls so far."""
-        self._enter(Stage.LISTENING)
+        self._on(Event.STOP)
         self._incarnation, self.began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
         self._began_s, self._deadline_s = facts.now_s, facts.now_s + STALL_S
 
     def interrupt(self) -> None:
         """End the switch or the stop that is under way, since the incarnation has ended."""
-        self._enter(Stage.STOPPED if self.stage in (*_STOPPING, Stage.STOPPED) else Stage.OPEN)
+        self._on(Event.INTERRUPTED)
 
     def answered(self, is_applied: bool) -> None:
         """Take the outcome of the last request."""
         request, self._request = self._request, None
         self._has_asked = is_applied and request is Ask.CHECKPOINT and self.awaited > 0
         if self.stage is Stage.LISTENING and request is Ask.BARRIER:
-            self._enter(Stage.STOPPING)
+            self._on(Event.HEARD)
         elif self.stage is Stage.DRAINING:
             self._has_drained = is_applied
         elif self.stage in (Stage.CLOSED, Stage.SWITCHING) and not is_applied:
-            self._enter(Stage.OPEN)
+            self._on(Event.ATTEMPT_ENDED)
             self.wanted.clear()
         elif self.stage is Stage.SWITCHING:
-            self._enter(Stage.OPEN)
+            self._on(Event.ATTEMPT_ENDED)
 
     def step(self, facts: Facts, revisions: Revisions, is_saved: bool) -> Effects:
         """Go on, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
@@ -207,8 +252,10 @@ class Deploy:
         is_idle = self.stage in (Stage.OPEN, Stage.STOPPED) and asked <= facts.newest
         return Effects(request, unthrottles, is_idle, wake_s if self.stage is before else facts.now_s)
 
-    def _enter(self, stage: Stage, awaited: int = 0) -> None:
-        self.stage, self.awaited, self._has_asked = stage, awaited, False
+    def _on(self, event: Event, awaited: int = 0) -> None:
+        self.stage, self.awaited, self._has_asked = TRANSITIONS[self.stage][event], awaited, False
+        if self.stage is Stage.STOPPING:
+            self._has_drained = False
 
     def _step_switch(self, facts: Facts, revisions: Revisions) -> bytes | None:
         is_wanted = any(
@@ -219,16 +266,16 @@ class Deploy:
             case Stage.OPEN if is_wanted:
                 self._switch, needs_snapshot = revisions.next_switch(self._own)
                 if needs_snapshot:
-                    self._enter(Stage.CLOSED, facts.checkpoint + 1)
+                    self._on(Event.NEEDS_SNAPSHOT, facts.checkpoint + 1)
                 else:
-                    self._enter(Stage.SWITCHING)
+                    self._on(Event.WANTED)
             case Stage.CLOSED if facts.held >= self.awaited:
-                self._enter(Stage.SWITCHING if is_wanted else Stage.OPEN)
+                self._on(Event.WANTED if is_wanted else Event.ATTEMPT_ENDED)
             case Stage.CLOSED if self._has_asked and facts.has_failed:  # the log and `health` say why
-                self._enter(Stage.RESTING)
+                self._on(Event.SNAPSHOT_FAILED)
                 self._deadline_s = facts.now_s + STALL_S
             case Stage.RESTING if facts.now_s >= self._deadline_s:
-                self._enter(Stage.OPEN)
+                self._on(Event.ATTEMPT_ENDED)
                 self.wanted.clear()
             case Stage.OPEN | Stage.STOPPED:
                 self.wanted.clear()
@@ -240,25 +287,32 @@ class Deploy:
         A stop takes a round trip even if it needs no snapshot. Suppose that VA and IR stop together, with all calls
         saved, while one of CA is on its way. Each would count on the other to go on, and no majority would save it.
         """
-        if self.stage is Stage.LISTENING:
-            if is_on_disk(facts, is_saved) and not facts.is_closing:
-                return Ask.BARRIER
-            self._enter(Stage.STOPPING)
-        if self.stage is Stage.STOPPING:
-            self._has_drained = False
-        if self.stage in (Stage.STOPPING, Stage.DRAINING):
-            if facts.is_closing and not self._has_drained:
-                self._enter(Stage.DRAINING)
-                return Ask.BARRIER
-            self._enter(Stage.SAVING, facts.newest if is_on_disk(facts, is_saved) else facts.checkpoint + 1)
-        if self.stage is Stage.SAVING and facts.held >= self.awaited:
-            self._enter(Stage.STOPPED if not facts.is_closing or (self._has_drained and is_saved) else Stage.STOPPING)
-        elif self._has_asked and facts.has_failed:
-            self._enter(Stage.STOPPED)
-        return None
+        while True:
+            match self.stage:
+                case Stage.LISTENING if is_on_disk(facts, is_saved) and not facts.is_closing:
+                    return Ask.BARRIER
+                case Stage.LISTENING:
+                    self._on(Event.HEARD)
+                case Stage.STOPPING if facts.is_closing:
+                    self._on(Event.CLOSING)
+                case Stage.DRAINING if facts.is_closing and not self._has_drained:
+                    return Ask.BARRIER
+                case Stage.STOPPING | Stage.DRAINING:
+                    self._on(Event.MAY_SAVE, facts.newest if is_on_disk(facts, is_saved) else facts.checkpoint + 1)
+                case Stage.SAVING if facts.held >= self.awaited:
+                    is_last = not facts.is_closing or (self._has_drained and is_saved)
+                    self._on(Event.SAVED if is_last else Event.MORE_CALLS)
+                case Stage.SAVING if self._has_asked and facts.has_failed:
+                    self._on(Event.SNAPSHOT_FAILED)
+                case _:
+                    return None
 
     def _has_stalled(self, facts: Facts, is_saved: bool) -> bool:
-        """A stop goes on while a majority may still save the calls, or this replica alone."""
+        """A stop goes on while a majority may still save the calls, or this replica alone.
+
+        No fixed time fits every state, since a snapshot of gigabytes takes minutes. So each sync counts as progress,
+        and moves the deadline. Without any deadline, a hung peer would cost each stop its whole `stop_timeout_s`.
+        """
         if self._durable != facts.durable:
             self._durable, self._deadline_s = facts.durable, 2 * facts.now_s - self._began_s + STALL_S
         may_save_alone = facts.has_quorum and not is_on_disk(facts, is_saved) and facts.newest <= self.began
@@ -267,7 +321,11 @@ class Deploy:
 
 
 def is_on_disk(facts: Facts, is_saved: bool) -> bool:
-    """True if this replica's newest snapshot has all calls so far."""
+    """True if this replica's newest snapshot has all calls so far.
+
+    That no call has written since the last checkpoint is not enough. If its snapshot is unfinished or has failed, the
+    next release starts from the one before, and finds the old calls between the two.
+    """
     return is_saved and not facts.is_writing and not facts.has_failed
 
 
