@@ -38,6 +38,13 @@ _ORDER_ROWS: Final = (
     ),
 )
 
+_GAP_ROWS: Final = (
+    ("gap-by-load", "the_gap_grows_with_the_undecided_batches", "AGES * excess"),
+    ("gap-by-lag", "the_gap_grows_with_late_timers_and_ends_with_the_load", "LAGS * self._lag_us"),
+    ("gap-by-commands", "many_undecided_commands_count_as_load", "commands // limits.internal.gap_commands"),
+    ("without-a-gap", "the_gap_grows_with_late_timers_and_ends_with_the_load", "excess < 0"),
+)
+
 ADMISSION: Final = tuple(
     (
         f"test_{test}",
@@ -45,6 +52,6 @@ ADMISSION: Final = tuple(
             name=f"never-{name}", story=f"{call} is false", edits=((f"epaxos.engine.batching.{module}", call, "False"),)
         ),
     )
-    for module, rows in (("admission", _ROWS), ("connection_order", _ORDER_ROWS))
+    for module, rows in (("admission", _ROWS), ("connection_order", _ORDER_ROWS), ("gap", _GAP_ROWS))
     for name, test, call in rows
 )

@@ -7,6 +7,7 @@ from typing import Final
 from epaxos.testing.mutants.base import Mutant, of_leader
 
 _EPAXOS: Final = "epaxos.protocols.epaxos."
+_ADMISSION: Final = "epaxos.engine.batching.admission"
 _CONNECTIONS: Final = "epaxos.engine.batching.connection_order"
 
 ORDER_KNOWN: Final = (
@@ -22,6 +23,30 @@ ORDER_KNOWN: Final = (
 """(file, mutant of the registry)"""
 
 _ROWS: Final = (
+    (
+        "a-mixed-batch",
+        "never-mixed",
+        "a pipeline with a contended command costs two instances",
+        (_ADMISSION, "2 * waiting > queue.commands", "False"),
+    ),
+    (
+        "a-mixed-batch",
+        "mixed-without-a-window",
+        "mixed batches count in no window",
+        (_ADMISSION, "busy = MIXED_KEYS", "busy = NO_KEYS"),
+    ),
+    (
+        "a-mixed-batch",
+        "mixed-beside-a-blocked-key",
+        "cold keys join a contended batch although a window is full",
+        (_ADMISSION, " or self.in_flight.windows[0].is_any_full", ""),
+    ),
+    (
+        "a-mixed-batch",
+        "mixed-out-of-order",
+        "a mixed batch passes an undecided write of its connection",
+        (_ADMISSION, "or self._is_out_of_order(", "or not pass_.is_mixed and self._is_out_of_order("),
+    ),
     (
         "two-reads-of-a-connection",
         "a-whole-batch-is-deferred",

@@ -9,7 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 from epaxos.cli import run
+from epaxos.engine.batching.admission import Admission
+from epaxos.engine.batching.hot_keys import MIXED_KEYS
 from epaxos.limits import InternalLimits
+from epaxos.protocols.epaxos import scheduled
 from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.sim import faults
@@ -195,3 +198,21 @@ def test_a_play_remembers_nothing_of_its_last_run(load: str) -> None:
     """`shrink` runs one play again and again, and must see the run that failed."""
     play = LOADS[load]()
     assert run_seed(5, n=3, play=play).trace_hash == run_seed(5, n=3, play=play).trace_hash
+
+
+def test_seeds_reach_mixed_batches_and_late_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The invariants judge only what a seed does. Each of the two is in about one seed of five."""
+    reached, seal, hold = set(), Admission._seal, scheduled.hold
+
+    def watched_seal(*args):
+        proposed = seal(*args)
+        reached.update(["mixed"] * (proposed.busy is MIXED_KEYS and sum(proposed.submitted.values()) > 1))
+        return proposed
+
+    def watched_hold(state, message):
+        reached.update(["late"] * (message.process_at < state.now.cluster_us))
+        hold(state, message)
+
+    monkeypatch.setattr(Admission, "_seal", watched_seal)
+    monkeypatch.setattr(scheduled, "hold", watched_hold)
+    assert any(list(run_seeds([seed])) and reached == {"mixed", "late"} for seed in range(1, 31))
