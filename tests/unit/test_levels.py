@@ -38,6 +38,35 @@ def test_a_skip_fails_unless_its_level_allows_it(tmp_path, repository):
     assert "1 failed, 1 skipped, 2 deselected" in done.stdout and "2 errors" in done.stdout
 
 
+HANGING = """
+import subprocess, threading, pytest, trio, trio.testing
+from tests import conftest
+conftest.HANGS_S["change"] = 0.25
+def test_a_thread(): threading.Event().wait()
+def test_a_child():
+    with subprocess.Popen(["sleep", "900"]) as child: child.wait(); child.wait()
+def test_a_loop():
+    while "spins": pass
+async def answer(): await trio.Event().wait()
+def test_a_task(): trio.run(answer)
+async def pings():
+    while True: await trio.sleep(1)
+def test_virtual_time(): trio.run(pings, clock=trio.testing.MockClock(autojump_threshold=0))
+def test_the_next_one(): trio.run(trio.sleep, 0)
+"""
+
+
+def test_a_test_that_hangs_fails_and_names_where_it_waited(tmp_path, repository):
+    (tmp_path / "test_hanging.py").write_text(HANGING)
+    environment = os.environ | {levels.VARIABLE: "change", "PYTHONPATH": str(repository)}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    line = [sys.executable, "-m", "pytest", "-p", "tests.conftest"]
+    done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WITHIN_S)
+    assert "5 failed, 1 passed" in done.stdout
+    for place in ("in test_a_thread", ": sleep 900", "in test_a_loop", "in answer", "in pings"):
+        assert place in done.stdout
+
+
 def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsys):
     parts = {"bad": "echo FAILED test_x; exit 3", "good": f'test "${levels.VARIABLE}" = toy'}
     monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}, at_once=1))
