@@ -92,9 +92,9 @@ async def test_users_change_under_load_without_a_failed_command(world: World) ->
     ops = "--endpoint", f"redis://ops:one@{world.hosts[0].client}"
     assert {each["incarnation"] for each in await result(world, "status", *ops)} == {1}
     await result(world, "health", *ops)
-    await reload(world, OPS + user("shop", password='"two"', more='next_password = "3"') + user("new"), world.hosts[0])
+    await reload(world, OPS + user("shop", password='"two"'), world.hosts[0])
     await trio.sleep(2)
-    assert "password" in str((await world.run("health", *ops)).result["faults"])
+    assert ": user" in str((await world.run("health", *ops)).result["faults"])
 
 
 @in_a_world

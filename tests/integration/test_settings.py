@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -14,8 +15,8 @@ from epaxos.config.limits import LimitsConfig
 from epaxos.config.security import Secret, UserConfig
 from epaxos.membership.settings import SharedSettings
 from epaxos.peers.report import Report
-from epaxos.security.equality import EqualityTest
 from tests.conftest import MakeConfig
+from tests.support.certificates import secured
 from tests.support.cluster import Cluster, running, until
 from tests.support.members import put
 
@@ -23,8 +24,9 @@ APP: Final = UserConfig(name="app", role="write", password=Secret(b"of the app")
 READER: Final = UserConfig(name="reader", role="read", password=Secret(b"of the reader"))
 
 
-def with_logins(config: Config) -> Config:
-    return replace(config, password=b"of the admin", users=(APP, READER))
+@pytest.fixture
+def config(make_config: MakeConfig, tmp_path: Path) -> Config:
+    return replace(secured(make_config(3), tmp_path), password=b"of the admin", users=(APP, READER))
 
 
 def differences(cluster: Cluster) -> dict[str, Any]:
@@ -52,17 +54,17 @@ async def restart(cluster: Cluster, name: str, **settings: Any) -> None:
     ],
 )
 async def test_both_sides_name_a_difference(
-    autojump_clock: MockClock, make_config: MakeConfig, settings: dict[str, Any], names: list[str]
+    autojump_clock: MockClock, config: Config, settings: dict[str, Any], names: list[str]
 ) -> None:
-    async with running(with_logins(make_config(2))) as cluster:
+    async with running(config) as cluster:
         await restart(cluster, "VA", **settings)
-        expected = {"CA": {"VA": names}, "VA": {"CA": names}} if names else {"CA": {}, "VA": {}}
-        assert differences(cluster) == expected
+        differing = {"CA": ["VA"], "VA": ["CA", "IR"], "IR": ["VA"]}
+        assert differences(cluster) == {at: {peer: names for peer in peers if names} for at, peers in differing.items()}
 
 
 @pytest.mark.trio
-async def test_a_password_changes_by_a_rolling_restart(autojump_clock: MockClock, make_config: MakeConfig) -> None:
-    async with running(with_logins(make_config(3))) as cluster:
+async def test_a_password_changes_by_a_rolling_restart(autojump_clock: MockClock, config: Config) -> None:
+    async with running(config) as cluster:
         for count, name in enumerate(cluster.config.names, 1):
             await restart(cluster, name, password=b"the next one")
             assert await put(cluster, name) == count
@@ -71,26 +73,32 @@ async def test_a_password_changes_by_a_rolling_restart(autojump_clock: MockClock
 
 @pytest.mark.trio
 async def test_a_peer_that_reports_no_settings_has_no_difference(
-    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: MockClock, config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running(with_logins(make_config(2))) as cluster:
+    async with running(config) as cluster:
         await restart(cluster, "VA", password=None)
         assert differences(cluster)["CA"]
-        monkeypatch.setattr(SharedSettings, "add_to", lambda _, report, peers: report)
+        monkeypatch.setattr(SharedSettings, "add_to", lambda _, report: report)
         await until(lambda: not differences(cluster)["CA"])
 
 
-def test_a_report_depends_on_a_password_only_through_a_random_challenge(make_config: MakeConfig) -> None:
-    one, again, other = (
-        SharedSettings(replace(make_config(1), password=password)).add_to(Report(), [])
-        for password in (b"one", b"one", b"other")
-    )
-    assert one.challenge != again.challenge
-    assert one._replace(challenge=b"") == other._replace(challenge=b"")
+@pytest.mark.parametrize("peers", ["off", "optional"])
+def test_a_report_that_may_cross_a_plain_link_does_not_depend_on_a_password(config: Config, peers: str) -> None:
+    plain = replace(config, tls=replace(config.tls, peers=peers))
+    one, other = (SharedSettings(replace(plain, password=word)).add_to(Report()) for word in (b"one", b"other"))
+    assert one == other
 
 
-def test_a_response_to_another_challenge_decides_nothing() -> None:
-    mine, theirs, third = (EqualityTest(b"secret") for _ in range(3))
-    responses = mine.respond(theirs.challenge)
-    assert responses.verdict((theirs.respond(third.challenge).own,)) is None
-    assert responses.verdict((theirs.respond(third.challenge).own, theirs.respond(mine.challenge).own)) is True
+@pytest.mark.trio
+async def test_the_status_and_the_log_have_nothing_to_test_a_guess_against(
+    autojump_clock: MockClock, config: Config
+) -> None:
+    assert len({SharedSettings(config).add_to(Report()).passwords_mac for _ in range(2)}) == 2
+    async with running(config) as cluster:
+        await restart(cluster, "VA", password=b"another")
+        replica = cluster.replicas["CA"]
+        shown = str((replica.status(), replica.members(), replica.prometheus(), cluster.events("CA", "")))
+        assert "settings_differ': {'VA': ['password']}" in shown
+        for peer in replica._driver.membership.roster.others():
+            for secret in (peer.report.passwords_key, peer.report.passwords_mac):
+                assert secret and secret.hex()[:8] not in shown and repr(secret)[2:12] not in shown
