@@ -23,6 +23,7 @@ from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import Owner
 from epaxos.storage.incarnations import KEY
 from epaxos.storage.stages import POSITION
+from epaxos.storage.syncs import PRIVATE_FOLDER
 
 _SPARE_BYTES: Final = 16 << 20
 """The most that the data file may grow while its records are dropped."""
@@ -51,7 +52,8 @@ def drop_records(path: Path) -> None:
         return
     check_file(path)
     try:
-        with lmdb.open(os.fspath(path), map_size=file.stat().st_size + _SPARE_BYTES, max_spare_txns=1) as env:
+        map_bytes = file.stat().st_size + _SPARE_BYTES
+        with lmdb.open(os.fspath(path), map_size=map_bytes, max_spare_txns=1, mode=PRIVATE_FOLDER) as env:
             recover(path, env)
             with env.begin(write=True) as transaction:
                 kept = [(key, value) for key in (KEY, POSITION) if (value := transaction.get(key)) is not None]

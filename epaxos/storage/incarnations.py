@@ -21,7 +21,7 @@ from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import LOST, DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.records import unframe
-from epaxos.storage.syncs import SyncFailed, SyncWatch, sync_directory
+from epaxos.storage.syncs import PRIVATE_FOLDER, SyncFailed, SyncWatch, sync_directory
 
 KEY: Final = b"disk"
 """The key of the record that holds the `DiskHistory`."""
@@ -44,7 +44,7 @@ def begin_incarnation(path: Path, identity: PeerRecord, *, may_lack: bool) -> tu
     _check_there(path, identity, may_lack=may_lack)
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else 0
-    with lmdb.open(os.fspath(path), map_size=size_bytes + _SPARE_BYTES, max_spare_txns=1) as env:
+    with lmdb.open(os.fspath(path), map_size=size_bytes + _SPARE_BYTES, max_spare_txns=1, mode=PRIVATE_FOLDER) as env:
         watch = SyncWatch(file)
         try:
             # A killed process may have left writes that can be read, but are not durable before this sync.

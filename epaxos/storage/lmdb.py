@@ -37,7 +37,7 @@ from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import LOST
 from epaxos.storage.interface import FreeSpace
 from epaxos.storage.records import check_key, commit, unframe
-from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch, sync_directory
+from epaxos.storage.syncs import LOST_WRITES, PRIVATE_FOLDER, SyncFailed, SyncWatch, sync_directory
 
 MAP_BYTES: Final = 1 << 36
 """The largest size of the memory map, and so the most that the store can hold. Too small: the store is full with space
@@ -133,6 +133,7 @@ class Table:
                 readonly=readonly,
                 create=not readonly,
                 lock=not readonly,
+                mode=PRIVATE_FOLDER,
             )
             if not readonly:
                 _settle(path, env)

@@ -18,7 +18,7 @@ from pathlib import Path
 from epaxos.errors import StorageError
 from epaxos.storage.lmdb import advice
 from epaxos.storage.syncer import Syncer
-from epaxos.storage.syncs import LOST_WRITES, SyncFailed, SyncWatch
+from epaxos.storage.syncs import LOST_WRITES, PRIVATE, SyncFailed, SyncWatch
 from epaxos.storage.wal import COPIES, file_bytes
 
 
@@ -43,7 +43,7 @@ class WalFile:
         self._earlier_synced = self._earlier_syncs = self._earlier_max_us = 0
         """The counters of earlier syncer threads, which ended because the disk was full."""
         with contextlib.ExitStack() as held:
-            self._fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            self._fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
             held.callback(os.close, self._fd)
             self._size_bytes = min(os.fstat(self._fd).st_size, file_bytes(COPIES * size_bytes))
             os.ftruncate(self._fd, self._size_bytes)

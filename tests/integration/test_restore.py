@@ -116,6 +116,23 @@ async def states(replicas):
 
 
 @pytest.mark.trio
+async def test_data_is_private_also_in_a_directory_that_existed_and_after_a_restore(configure):
+    def public(folder):
+        assert Path(folder, "identity").exists()
+        return [each for each in Path(folder).rglob("*") if each.stat().st_mode & 0o077]
+
+    for folder in ("first/CA", "new/CA"):
+        await trio.Path(folder).mkdir(mode=0o755, parents=True)
+    async with running(configure(1), "first"):
+        assert not public("first/CA")
+    await back_up(configure(1), History)
+    config = restored(configure(1))
+    assert not public("new/CA")
+    async with running(config, "new"):
+        assert not public("new/CA")
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize("machine", [Stored, Unsaved])
 async def test_a_restored_cluster_has_other_members_and_another_protocol(configure, machine):
     await back_up(configure(1), machine)
