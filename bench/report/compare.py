@@ -37,7 +37,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     """Yield the finding and its chart, the losses of EPaxos, all cells, and the curves."""
     found = Findings(result)
     subject = _subject(found)
-    yield f"<h2>{subject}. {html.escape(real_or_virtual(result))}</h2>"
+    yield f"<h2>{html.escape(subject)}. {html.escape(real_or_virtual(result))}</h2>"
     yield paragraph(found.headline(), "finding")
     first, *others = list(found.loads)[: None if len(found.loads) <= _DETAILED_MAX else 1]
     yield by_site(found, first)

@@ -77,16 +77,17 @@ def section(result: Result) -> Iterator[str | Chart]:
         yield paragraph(f"That and the charts are of the first seed. The median of {load['seeds']} seeds (the worst):")
         summary = over_seeds(result)
         yield table(summary.head, summary.rows)
-    yield (
-        f'<p class="dim">{load["rate_per_s"]:g} commands/s at each of {len(result["sites"])} sites'
+    yield paragraph(
+        f"{load['rate_per_s']:g} commands/s at each of {len(result['sites'])} sites"
         f"{capacity_words(result)}; open loop at equal intervals; {100 * load['shared']:g} % write one key from all"
         " sites, the others write keys of their own."
         f" {first} is killed and comes back, then {second}{', which leads Raft' if second == leader else ''}; shaded"
-        f" while dead. {html.escape(in_words(result['backend'])).capitalize()}.</p>"
+        f" while dead. {in_words(result['backend']).capitalize()}.",
+        "dim",
     )
     syncs = [f"{label(each)} {ms(each['longest_sync_us'])} ms" for each in timelines if each["longest_sync_us"]]
     if syncs:
-        yield f'<p class="dim">The longest sync of a disk, which delays answers: {", ".join(syncs)}.</p>'
+        yield paragraph(f"The longest sync of a disk, which delays answers: {', '.join(syncs)}.", "dim")
     yield from (paragraph(text, "caution") for text in cautions(result))
     bands = [
         Band(each["killed_us"] / 1e6, each["restarted_us"] / 1e6, f"{each['site']} dead")

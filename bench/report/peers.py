@@ -28,7 +28,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield (
         f'<p class="dim">Real. Everything on one machine, whose CPUs the larger loads saturate;'
         f" closed loop, {options['seconds']:g} s a load; medians of"
-        f" {options['runs']} runs, the systems in turn.</p>"
+        f" {options['runs']:d} runs, the systems in turn.</p>"
     )
     for load in dict.fromkeys(row["load"] for row in rows):
         there = [row for row in rows if row["load"] == load]

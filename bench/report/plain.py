@@ -37,7 +37,7 @@ def metrics(result: Result, prefix: str = "") -> Iterator[tuple[Key, float]]:
 
 def section(result: Result) -> Iterator[str]:
     """Yield the table that the command printed, or the metrics if the file has no table."""
-    yield f"<h2>epaxos bench: {result['what']}</h2>"
+    yield f"<h2>epaxos bench: {html.escape(result['what'])}</h2>"
     if "table" in result:
         yield f'<pre class="scroll">{html.escape(result["table"])}</pre>'
     else:

@@ -15,7 +15,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     options, curves = result["options"], result["curves"]
     yield "<h2>Throughput on loopback</h2>"
     yield (
-        f'<p class="dim">{options["replicas"]} durable replicas and the load on one machine without any distance'
+        f'<p class="dim">{options["replicas"]:d} durable replicas and the load on one machine without any distance'
         f" between them; closed loop, {options['seconds']:g} s a step, {percent(options['conflict'])} conflicts. The"
         " load takes its share of the same CPUs, and many clients saturate them.</p>"
     )
