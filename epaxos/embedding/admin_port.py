@@ -70,14 +70,19 @@ async def serve_admin(live: LiveConfig, driver: Driver, listeners: Sequence[trio
 
 
 class AdminPort:
-    """Answers admin commands. Unless the replica `is_embedded`, another server has its clients while it takes any."""
+    """Answers admin commands. Unless the replica `is_embedded`, another server has its clients while it takes any.
 
-    def __init__(self, driver: Driver, *, is_embedded: bool) -> None:
+    A Sentinel passes `find_master`. It answers that question here too, since a refusal would stop some clients.
+    """
+
+    def __init__(
+        self, driver: Driver, *, is_embedded: bool, find_master: Callable[[bytes], bytes | None] | None = None
+    ) -> None:
         self._log = driver.log
         self._replica = Replica(driver)
         self._membership = driver.membership
         self._is_embedded = is_embedded
-        self._is_sentinel = driver.config.sentinel and not is_embedded
+        self._find_master = find_master
         self._clients = {"connected": 0, "max": CONNECTIONS_MAX, "refused": 0}
         self._is_object = isinstance(driver.machine, DescribedMachine)
         self._object: _Calls | None = getattr(driver.machine, "port", None) if self._is_object else None
@@ -112,7 +117,7 @@ class AdminPort:
 
     async def _converse(self, stream: trio.abc.Stream, replies: _Replies, address: str) -> None:
         user, received = self._users.anonymous, bytearray()
-        fails_over = self._is_sentinel  # as `context.Client.fails_over` at the gateway
+        fails_over = self._find_master is not None  # as `context.Client.fails_over` at the gateway
         while True:
             with trio.fail_after(REQUEST_S):
                 while not (args := _take_command(received)):
@@ -130,6 +135,8 @@ class AdminPort:
                 if args[0].upper() == b"AUTH" and len(args) > 1:
                     found = self._users.log_in(args[1] if len(args) > 2 else None, args[-1], address)
                     user, reply = found or user, admin.OK if found else b"-WRONGPASS invalid password\r\n"
+                elif user is not None and self._find_master is not None and _asks_for_master(args):
+                    reply = self._find_master(args[2]) or b"*-1\r\n"
                 elif not _is_report(args) and (reply := self._refusal(user)):
                     reply = b"-LOADING " + reply[1:] if fails_over else reply
                     if args[0].upper() != b"PING":  # with TLS, released clients begin every connection with PING
@@ -210,6 +217,10 @@ def _is_report(args: list[bytes]) -> bool:
         case [b"epaxos", subcommand]:
             return subcommand in _REPORTS
     return False
+
+
+def _asks_for_master(args: list[bytes]) -> bool:
+    return len(args) == 3 and (args[0].lower(), args[1].lower()) == (b"sentinel", b"get-master-addr-by-name")
 
 
 def _count_commands(received: bytearray) -> int:

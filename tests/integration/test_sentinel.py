@@ -147,9 +147,31 @@ async def test_a_failed_replica_sends_its_redis_clients_to_the_nearest(autojump_
         w.cut_off("CA")
         assert await plain() == CLOSED
         assert [await w.master("CA", at=name) for name in ("VA", "IR")] == ["VA", "VA"]
-        assert await w.master("CA", at="CA") != "VA", "it cannot know"
+        assert await w.master("CA", at="CA") == "VA", "its best guess"
         assert await stale("get k") is None
         assert (await native("incr n")).startswith("NOQUORUM")
+
+
+@pytest.mark.trio
+async def test_a_sentinel_that_is_cut_off_names_the_replica_that_served_last(
+    autojump_clock: MockClock, world: Any
+) -> None:
+    async with world() as w:
+        w.cut_off("VA")
+        for _ in range(40):
+            await trio.sleep(0.25)
+            assert [await w.master(site, at="VA") for site in ("CA", "IR")] == ["CA", "IR"]
+        redis = await w.connect("VA")
+        assert (await redis("sentinel master CA"))[3:6:2] == w.address("CA")
+        assert await redis("sentinel masters") == [], "redis-py asks the next one"
+        w.cluster.network.heal()
+        await trio.sleep(BACK_AFTER_S + 3)
+        await w.cluster.stop("CA")
+        await trio.sleep(3)
+        assert await w.master("CA", at="VA") == "VA"
+        w.cut_off("VA")
+        await trio.sleep(10)
+        assert await w.master("CA", at="VA") == "IR"
 
 
 @pytest.mark.trio
@@ -252,6 +274,8 @@ async def test_an_unknown_outcome_is_a_lost_reply(autojump_clock: MockClock, wor
 async def test_a_replica_that_serves_no_clients_yet_is_loading(autojump_clock: MockClock, world: Any) -> None:
     async with world() as w:
         redis = Redis(await w.ports.connect(await learner(w.cluster, "SG")))
+        assert await redis("sentinel get-master-addr-by-name VA") == w.address("VA")
+        assert await redis("sentinel get-master-addr-by-name XY") is None
         assert (await redis("sentinel masters")).startswith("LOADING REJECTED closed: SG: it is a learner")
         async with w.ports.client(w.cluster.files["SG"].only("SG"), retry_ms=0) as kv:
             with pytest.raises(Rejected, match="it is a learner"):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 import trio
 
@@ -15,6 +16,7 @@ from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.embedding.admin_port import AdminPort
 from epaxos.kv.server.gateway import Gateway
+from epaxos.kv.server.sentinel import find_master
 from epaxos.kv.server.sites import Sites
 from epaxos.net.tcp import Eager
 from epaxos.replica import Replica
@@ -26,7 +28,8 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
     """Answer on the client port of a replica of the key-value store until cancelled."""
     membership, replica = driver.membership, Replica(driver)
     addresses = [listener.socket.getsockname()[:2] for listener in listeners]
-    admin = AdminPort(driver, is_embedded=False)
+    sites = Sites(membership, driver.readiness) if driver.config.sentinel else None
+    admin = AdminPort(driver, is_embedded=False, find_master=None if sites is None else partial(find_master, sites))
     gateway = Gateway(
         replica,
         driver.config.limits,
@@ -34,7 +37,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
         port=addresses[0][1],
         log=driver.log,
         carry=replica.dispatcher.carry,
-        sites=Sites(membership, driver.readiness) if driver.config.sentinel else None,
+        sites=sites,
     )
     driver.findings.clients = gateway.clients
     driver.memory.clients = gateway

@@ -24,7 +24,6 @@ _SUBSCRIBED: Final = {b"subscribe": CHANNELS, b"psubscribe": CHANNELS | {b"[-+]s
 
 _IS_OFF: Final = replies.error(b"ERR `epaxos replica` answers SENTINEL only with `sentinel = true` in cluster.toml")
 _NO_SUCH_SITE: Final = replies.error(b"ERR No such master with that name")
-_CANNOT_KNOW: Final = replies.error(b"NOQUORUM this replica cannot tell which one serves: ask another")
 
 
 def is_subscription(client: Client, args: Sequence[bytes]) -> bool:
@@ -52,14 +51,14 @@ def _names(sites: Sites) -> dict[str, str]:
 
 
 def _masters(context: Context) -> bytes:
-    """Leave out the sites without an answer. At an error, redis-py before release 8 would not ask the next Sentinel."""
+    """Leave out the sites for which this replica could only guess. redis-py then asks the next Sentinel."""
     if (sites := context.server.sites) is None:
         return _IS_OFF
     found = ((name, sites.answers[site]) for name, site in _names(sites).items())
     return replies.array(_row(context, sites, name, voter, "master") for name, voter in found if voter is not None)
 
 
-def _of_site(answer: Callable[[Context, Sites, str], bytes], *, is_nullable: bool = False) -> Answer:
+def _of_site(answer: Callable[[Context, Sites, str], bytes]) -> Answer:
     """Return the answer to a subcommand whose argument names a site."""
 
     def checked(context: Context) -> bytes:
@@ -67,21 +66,26 @@ def _of_site(answer: Callable[[Context, Sites, str], bytes], *, is_nullable: boo
             return _IS_OFF
         if site := _names(sites).get(context.args[2].decode(errors="replace")):
             return answer(context, sites, site)
-        if is_nullable:
-            return replies.NULL if context.client.dialect == 3 else replies.NIL_ARRAY
         return _NO_SUCH_SITE
 
     return checked
 
 
-def _address(context: Context, sites: Sites, site: str) -> bytes:
-    voter = sites.answers[site]
-    return _CANNOT_KNOW if voter is None else replies.array(replies.bulk(str(part).encode()) for part in voter.address)
+def find_master(sites: Sites, name: bytes) -> bytes | None:
+    """Return the reply to `SENTINEL get-master-addr-by-name`, or None if no site has that name."""
+    if (site := _names(sites).get(name.decode(errors="replace"))) is None:
+        return None
+    return replies.array(replies.bulk(str(part).encode()) for part in sites.answer(site).address)
+
+
+def _address(context: Context) -> bytes:
+    if (sites := context.server.sites) is None:
+        return _IS_OFF
+    return find_master(sites, context.args[2]) or (replies.NULL if context.client.dialect == 3 else replies.NIL_ARRAY)
 
 
 def _master(context: Context, sites: Sites, site: str) -> bytes:
-    voter = sites.answers[site]
-    return _CANNOT_KNOW if voter is None else _row(context, sites, context.args[2].decode(), voter, "master")
+    return _row(context, sites, context.args[2].decode(), sites.answer(site), "master")
 
 
 def _sentinels(context: Context, sites: Sites, site: str) -> bytes:
@@ -121,7 +125,7 @@ def _role(context: Context) -> bytes:
 
 ANSWERS: Final[Mapping[bytes, Answer]] = {
     b"role": _role,
-    b"sentinel|get-master-addr-by-name": _of_site(_address, is_nullable=True),
+    b"sentinel|get-master-addr-by-name": _address,
     b"sentinel|master": _of_site(_master),
     b"sentinel|masters": _masters,
     b"sentinel|replicas": _of_site(_replicas),

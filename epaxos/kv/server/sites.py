@@ -27,7 +27,8 @@ BACK_AFTER_S: Final = 5.0
 a site that flaps."""
 GUESS_S: Final = 1.5
 """For this long after the loss of a link, answers avoid that peer, although others still report a link to it. Most
-likely it has died, and their reports are on the way. Such an answer is not announced."""
+likely it has died, and their reports are on the way. Such an answer is not announced. A replica that has lost its
+quorum makes no such guess: most likely it is cut off itself."""
 _RTT_STEP_US: Final = 5_000
 """Round trips are compared in these steps, so that the order of the peers seldom changes."""
 
@@ -72,6 +73,8 @@ class Sites:
         self._healthy_since_s: dict[str, float] = {}
         self._known_s: dict[str, float] = {}
         """Each voter -> the last time at which this replica knew whether it is healthy."""
+        self._failed: set[str] = set()
+        """The voters that were unhealthy when this replica last knew."""
         self._rtts: dict[str, int] = {}
         self._nearest: dict[str, tuple[str, ...]] = {}
         """Each site -> the voters, the nearest first, as its replica has reported them."""
@@ -82,6 +85,20 @@ class Sites:
         """True if the clients of this replica are better off at another one, as far as it can tell."""
         answer = self.answers[self.name]
         return self._membership.is_voter and not self._is_healthy and (answer is None or answer.name != self.name)
+
+    def answer(self, site: str) -> Voter:
+        """Return the replica for a site, or the best guess if this one cannot know.
+
+        Say that VA is cut off, and a client of CA asks it first. Several clients give an error to their program, and
+        ask no other Sentinel. So VA names the nearest voter that was healthy when it last knew, which is CA.
+        """
+        if (known := self.answers[site]) is not None:
+            return known
+        file = self._roster.file  # a learner that no voter has accepted knows no others
+        voters = {each.name: each for each in self._voters()}
+        voters = voters or {name: Voter(name, file.replica(name).client) for name in file.voters}
+        names = [name for name in (*self._candidates(site), *voters) if name in voters]
+        return voters[min(names, key=lambda name: (name == self.name, name in self._failed))]
 
     def guests(self) -> set[str]:
         """Return the other sites whose clients are sent here, by this replica or by a peer."""
@@ -97,7 +114,9 @@ class Sites:
         health = {name: self._health_of(self._peers[name]) for name in voters}
         self._healthy_since_s = {name: self._healthy_since_s.get(name, now_s) for name in health if health[name]}
         self._known_s = {name: self._known_s.get(name, -math.inf) if health[name] is None else now_s for name in health}
-        guessed = health | {name: bool(health[name]) for name in health if now_s - self._known_s[name] < GUESS_S}
+        self._failed = {name for name, up in health.items() if (name in self._failed if up is None else not up)}
+        lately = (name for name in health if now_s - self._known_s[name] < GUESS_S and roster.has_quorum)
+        guessed = health | {name: bool(health[name]) for name in lately}
         read_replicas = (peer.name for peer in roster.learners() if peer.report.is_read_replica)
         sites = dict.fromkeys((*self.answers, *voters, *read_replicas))
         self._chosen = {site: name for site in sites if (name := self._choose(site, health))}
