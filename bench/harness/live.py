@@ -14,11 +14,12 @@ from epaxos.bench.harness.cell import CellError
 from epaxos.bench.harness.cluster import CONNECT_WITHIN_S
 from epaxos.bench.load.workload import KEYS_MAX
 from epaxos.client import Client
-from epaxos.client.access import greeting
+from epaxos.client.access import Login
 from epaxos.config import Config
-from epaxos.net.encrypted import members_in
+from epaxos.net.encrypted import is_of_a_replica, members_in
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.certificates import client_context
+from epaxos.security.handshake import Unnamed
 
 _ANSWER_WITHIN_S: Final = 15.0
 _POLL_S: Final = 0.25
@@ -32,21 +33,30 @@ class LiveReplica:
         self._name = name
         self._address = config.replica(name).client
         self._config = config.only(name)
-        self._login = greeting(config)
+        self._login = Login(config)
         tls = config.tls
-        self._tls = client_context(tls) if tls is not None and tls.clients in ("required", "mutual") else None
+        self._tls = tls if tls is not None and tls.clients in ("required", "mutual") else None
 
     def connect(self) -> socket.socket:
-        """Return a connection that has logged in, for a thread that blocks. Raises OSError."""
+        """Return a connection that has logged in, for a thread that blocks. Raises OSError and ConfigError."""
+        try:
+            return self._connect(checks_host=False)
+        except Unnamed:  # see `Encryption`
+            return self._connect(checks_host=True)
+
+    def _connect(self, *, checks_host: bool) -> socket.socket:
         connection = socket.create_connection(self._address, CONNECT_WITHIN_S)
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if self._tls is not None:
-                connection = secured = self._tls.wrap_socket(connection, server_hostname=self._address.host)
-                if not members_in(secured.getpeercert() or {}, self._config.cluster):
-                    raise ConnectionError(f"the certificate names no replica of cluster {self._config.cluster}")
-            if self._login:
-                connection.sendall(self._login)
+                context = client_context(self._tls, checks_host=checks_host)
+                connection = secured = context.wrap_socket(connection, server_hostname=self._address.host)
+                certificate = secured.getpeercert() or {}
+                if not (context.check_hostname or members_in(certificate, self._config.cluster)):
+                    kind = ConnectionError if is_of_a_replica(certificate) else Unnamed
+                    raise kind(f"the certificate names no replica of cluster {self._config.cluster}")
+            if greeting := self._login.greeting():
+                connection.sendall(greeting)
                 with connection.makefile("rb") as replies:
                     if replies.readline(1_000) != b"+OK\r\n":
                         raise ConnectionError("the login was refused")

@@ -11,6 +11,7 @@ from epaxos.cli.status import WAIT_EVERY_S, gather, survey
 from epaxos.config import Config, nearest
 from epaxos.errors import ConfigError
 from epaxos.observe.health import Health, Status, members, why_needed, why_not_ready
+from epaxos.security.users import open_door
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 
 CATCH_UP_S: Final = 2.0
@@ -21,13 +22,14 @@ async def show(config: Config, console: Console, *, at: str | None, within_s: fl
     """Ask every replica, or the one named `at`, until there is no fault or the time is over. Returns the exit code."""
     deadline_s = trio.current_time() + within_s
     while True:
-        health = Health.of(await _survey_with_lag(config)) if at is None else Health.at(*await gather(config, at))
+        found = await (_survey_with_lag(config) if at is None else gather(config, at))
+        health = Health.of(found) if at is None else Health.at(*found)
         if not health.faults or trio.current_time() >= deadline_s:
             break
         console.progress(f"waiting: {health.summary}")
         await trio.sleep(WAIT_EVERY_S)
     console.progress_done()
-    console.result(health._asdict(), _line(health))
+    _report(console, found, health._asdict(), _line(health))
     return EXIT_FAILED if health.faults else EXIT_DONE
 
 
@@ -49,8 +51,16 @@ async def show_without(config: Config, console: Console, names: Sequence[str], *
     health, listed = Health.of(found), " ".join(names)
     answer = f"keep {listed} running: {why}" if why else f"the cluster serves without {listed}"
     value = {**health._asdict(), "without": list(names), "serves_without": not why, "reason": why}
-    console.result(value, f"{_line(health)}\n{answer}")
+    _report(console, found, value, f"{_line(health)}\n{answer}")
     return EXIT_FAILED if why else EXIT_DONE
+
+
+def _report(console: Console, found: Sequence[Status], value: dict[str, object], text: str) -> None:
+    """Print a verdict, and warn of open client ports. Those are no fault: a private network may be meant to be open."""
+    exposed = [each["name"] for each in found if each.get("login_off")]
+    console.result({**value, "login_off": exposed}, text)
+    if exposed:
+        console.warn(open_door(f"the client port of {' or '.join(exposed)}"))
 
 
 async def _survey_with_lag(config: Config) -> list[Status]:

@@ -411,7 +411,7 @@ async def _info(server: Connection) -> dict[str, str]:
 async def _enter(server: Connection, source: Source) -> dict[str, str]:
     """Log in, select the database, and return the INFO of the server. Raises ConfigError if it is no source."""
     if source.login:
-        await server.ask("AUTH", *source.login)
+        await server.log_in(*source.login)
     info = await _info(server)
     if "epaxos_version" in info:
         raise ConfigError(

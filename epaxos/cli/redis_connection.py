@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl, urlsplit
 import hiredis
 import trio
 
-from epaxos.client.access import Encryption, greeting
-from epaxos.client.link import NOTHING, Word, encode, failure
+from epaxos.client.access import Encryption, Login
+from epaxos.client.link import NOTHING, ResponseError, Word, encode, failure
 from epaxos.client.login import Identity, identify
 from epaxos.client.route import open_tcp
 from epaxos.config import Address, Config
@@ -54,6 +54,13 @@ class Connection:
     async def ask(self, *words: Word) -> Any:
         """Return the reply to one command."""
         return (await self.pipeline([encode(words)]))[0]
+
+    async def log_in(self, *login: Word) -> None:
+        """Send AUTH. Raises Refused without the server's text: one that lacks the command repeats its arguments."""
+        (reply,) = await self._exchange([encode(("AUTH", *login))])
+        if is_error(reply):
+            why = "WRONGPASS" if str(reply).startswith("WRONGPASS") else "it may have no password, or no command AUTH"
+            raise Refused(f"{self._name} refuses the login ({why}): check the user and the password of the URL")
 
     async def pipeline(self, commands: Sequence[bytes]) -> list[Any]:
         """Return the replies to encoded commands. Those for which a replica was too busy are sent again."""
@@ -174,12 +181,11 @@ def _why_not_connected(error: Exception) -> str:
 async def connect_to_replica(config: Config, wanted: Identity) -> Connection:
     """Return a connection to the replica that a client has reached, or another of its cluster. Raises Refused."""
     for replica in sorted(config.replicas, key=lambda each: each.name != wanted.name):
-        with trio.move_on_after(CONNECT_S), suppress(OSError):
-            stream = await open_tcp(replica.client)
+        with trio.move_on_after(CONNECT_S), suppress(OSError, ResponseError):
+            stream = await Encryption(config).open(open_tcp, replica.client, config.cluster)
             found = None
             try:
-                stream = await Encryption(config).secure(stream, replica.client.host, config.cluster)
-                found = await identify(stream, greeting(config), replica.name, ordered=True)
+                found = await identify(stream, Login(config).greeting(), replica.name, ordered=True)
             finally:
                 if not (serves := found and found.cluster_id == wanted.cluster_id and not found.not_serving_reason):
                     await trio.aclose_forcefully(stream)

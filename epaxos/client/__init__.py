@@ -25,13 +25,13 @@ from typing import Any, Final, Self
 
 import trio
 
-from epaxos.client.access import as_user
+from epaxos.client.access import Connect, as_user
 from epaxos.client.attempt import Attempt
 from epaxos.client.commands import Commands as Commands, Key, Stale as Stale
 from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import Applied, ResponseError as ResponseError, Silent, Word as Word, encode as encode
 from epaxos.client.lock import TTL_S, Held, hold
-from epaxos.client.route import Connect, NotYet, Route, open_tcp
+from epaxos.client.route import NotYet, Route, open_tcp
 from epaxos.client.watch import Change as Change, watch
 from epaxos.config import Config
 from epaxos.errors import Rejected, Unknown

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import ssl
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -10,12 +12,16 @@ from pathlib import Path
 import trio
 
 from epaxos.client.link import encode
-from epaxos.config import Config
+from epaxos.config import Address, Config
 from epaxos.config.endpoints import client_config
 from epaxos.config.security import DEFAULT_USER, LoginConfig, Secret
 from epaxos.errors import ConfigError
+from epaxos.net.encrypted import is_of_a_replica
 from epaxos.security import handshake
 from epaxos.security.certificates import client_context
+
+Connect = Callable[[Address], Awaitable[trio.abc.Stream]]
+"""Open a connection. Raises OSError."""
 
 
 def as_user(config: Config | str | Path, user: str | None, password: str | bytes | None) -> Config:
@@ -27,41 +33,76 @@ def as_user(config: Config | str | Path, user: str | None, password: str | bytes
     return replace(found, login=LoginConfig(user=user or found.login.user, password=secret))
 
 
-def greeting(config: Config) -> bytes:
-    """Return the AUTH command, or nothing without a password. Raises ConfigError."""
-    user = config.login.user or os.environ.get("EPAXOS_USER") or DEFAULT_USER
-    listed = next((each for each in config.users if each.name == user), None)
+class Login:
+    """The user and the password of a client. Raises ConfigError."""
+
+    def __init__(self, config: Config) -> None:
+        self._user = config.login.user or os.environ.get("EPAXOS_USER") or DEFAULT_USER
+        secret = _secret_of(self._user, config)
+        self._password = None if secret is None else secret.value
+        # A pipe can be read only once.
+        self._file = secret.file if secret and secret.file and os.path.isfile(secret.file) else None
+
+    def greeting(self) -> bytes:
+        """Return the AUTH command with what the password's file holds now, or nothing without a password."""
+        if self._file is not None:
+            with suppress(ConfigError):  # the file may be half replaced
+                self._password = Secret(file=self._file).value
+        if self._password is None:
+            return b""
+        return encode(("AUTH", self._password) if self._user == DEFAULT_USER else ("AUTH", self._user, self._password))
+
+
+def _secret_of(user: str, config: Config) -> Secret | None:
+    """Return the password of a user, or None if `default` has none. Raises ConfigError if another user has none."""
     if config.login.password is not None:
-        password = config.login.password.value
-    elif os.environ.get("EPAXOS_PASSWORD"):
-        password = Secret(env="EPAXOS_PASSWORD").value
-    elif user == DEFAULT_USER and config.password is not None:
-        password = config.password
-    elif listed is not None:
-        password = listed.password.value
-    elif user == DEFAULT_USER:
-        return b""
-    else:
-        name = user.partition(":")[0]  # other programs take `user:password`
-        raise ConfigError(f"no password for user {name}: check the name, or set EPAXOS_PASSWORD")
-    return encode(("AUTH", password) if user == DEFAULT_USER else ("AUTH", user, password))
+        return config.login.password
+    if os.environ.get("EPAXOS_PASSWORD"):
+        return Secret(env="EPAXOS_PASSWORD")
+    if user == DEFAULT_USER and config.password is not None:
+        source = config.password_source  # a program may have replaced the password of a loaded configuration
+        return source if source is not None and source.value == config.password else Secret(config.password)
+    listed = next((each.password for each in config.users if each.name == user), None)
+    if listed is not None or user == DEFAULT_USER:
+        return listed
+    if config.is_of_endpoints:  # redis-cli takes the only word before the @ of a URL for the password
+        raise ConfigError("no password for the user: set EPAXOS_PASSWORD, or put it into the URL, behind a colon")
+    name = user.partition(":")[0]  # other programs take `user:password`
+    raise ConfigError(f"no password for user {name}: check the name, or set EPAXOS_PASSWORD")
 
 
 class Encryption:
-    """Encrypts the connections of a client, if its configuration requires that. Raises ConfigError."""
+    """Encrypts the connections of a client, if its configuration requires that. Raises ConfigError.
+
+    A certificate that names a replica of the cluster is good at any address, such as a tunnel's. That of a proxy or of
+    a public CA names no replica, and must name the host. So must any, while the name of the cluster is not known.
+    """
 
     def __init__(self, config: Config) -> None:
         self._tls = config.tls if config.tls is not None and config.tls.clients in ("required", "mutual") else None
         if self._tls is not None:
-            self._context = client_context(self._tls, checks_host=not config.cluster)
+            self._contexts = {each: client_context(self._tls, checks_host=each) for each in (False, True)}
+        self._by_host: set[Address] = set()
+        """The addresses whose last certificate named no replica."""
 
-    async def secure(self, under: trio.abc.Stream, host: str, cluster: str) -> trio.abc.Stream:
-        """Return the stream for a new connection, or close it. Raises OSError.
-
-        The certificate must name a replica of the cluster, or the host while the name of the cluster is not known.
-        """
+    async def open(self, connect: Connect, address: Address, cluster: str) -> trio.abc.Stream:
+        """Return a new connection. Raises OSError."""
         if self._tls is None:
-            return under
+            return await connect(address)
+        if cluster and address not in self._by_host:
+            # OpenSSL checks a host only during the handshake, so the first such certificate costs a second connection.
+            with suppress(handshake.Unnamed):
+                return await handshake.call(await connect(address), self._context(False), cluster, address.host)
+        self._by_host.discard(address)
+        stream = await handshake.call(await connect(address), self._context(True), cluster, address.host)
+        assert stream.cipher is not None
+        if not is_of_a_replica(stream.cipher.certificate()):
+            self._by_host.add(address)
+        return stream
+
+    def _context(self, checks_host: bool) -> ssl.SSLContext:
+        """Return the context for the files as they are now."""
+        assert self._tls is not None
         with suppress(ConfigError):  # the files may be half replaced
-            self._context = client_context(self._tls, checks_host=not cluster)
-        return await handshake.call(under, self._context, cluster, host)
+            self._contexts[checks_host] = client_context(self._tls, checks_host=checks_host)
+        return self._contexts[checks_host]

@@ -18,13 +18,12 @@ from __future__ import annotations
 import math
 import random
 import socket
-from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
 import trio
 
-from epaxos.client.access import Encryption, greeting
+from epaxos.client.access import Connect, Encryption, Login
 from epaxos.client.attempt import Attempt
 from epaxos.client.failover import PAUSE_S, QUESTION, ROLE, SUSPECT_S, Verdict, examine, serves
 from epaxos.client.link import NOTHING, Applied, Link, ResponseError, Word, encode
@@ -34,9 +33,6 @@ from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError, Rejected, Unknown
 from epaxos.ids import ReplicaId
 from epaxos.runtime.nursery import bare_nursery
-
-Connect = Callable[[Address], Awaitable[trio.abc.Stream]]
-"""Open a connection. Raises OSError."""
 
 ITS_OWN: Final = frozenset({"closed", "deadline", "no_quorum", "no_room"})
 """The reasons of `Rejected` that concern one replica: another one may take the command.
@@ -95,8 +91,7 @@ class Route:
         self._near = 0 if near is None else config.id_of(near)
         self._connect = connect
         self._encryption = Encryption(config)
-        self._greeting = greeting(config)
-        """The command that logs in, or nothing."""
+        self._login = Login(config)
         self._has_met = False
         """True once a replica has passed the check of its identity."""
         self._send_ended, self._ended = trio.open_memory_channel[Link](1)
@@ -196,14 +191,14 @@ class Route:
         return self._side or (link if link is not None and not link.lost and link.is_idle else None)
 
     async def _connected_side(self) -> Link:
-        """Return a connection for stale reads. It is the one in use if the replica has no room for another."""
+        """Return a connection for stale reads. It is the one in use if the replica refuses another."""
         link = self._free_link() or await self._connecting.result()
         if (free := self._free_link()) is not None:
             return free
         at = self._places.names.index(link.name)
         try:
             side = self._side = await self._start(at, await self._dial(at))
-        except TooManyClients:
+        except (TooManyClients, ResponseError):
             return link
         except OSError as error:
             raise NotYet("closed", f"{link.name} takes no connection ({error})") from None
@@ -213,7 +208,8 @@ class Route:
     async def open_apart(self) -> tuple[ReplicaId, trio.abc.Stream]:
         """Connect to the first replica that takes clients, and log in. Raises Rejected, and ResponseError for a login.
 
-        Attempts overlap: the next begins when one has failed, or has used a third of its time.
+        Attempts overlap: the next begins when one has failed, or has used a third of its time. A refused login fails
+        only its attempt: that replica may have missed a reload.
         """
         failures: dict[ReplicaId, OSError] = {}
         opened: list[tuple[ReplicaId, trio.abc.Stream]] = []
@@ -227,15 +223,16 @@ class Route:
                 denials.append(error)
             except OSError as error:
                 failures[at] = error
-                ended.set()
+            else:
+                nursery.cancel_scope.cancel()
                 return
-            nursery.cancel_scope.cancel()
+            ended.set()
 
         def untried() -> list[ReplicaId]:
             return [at for at in self._order() if at not in tried]  # an attempt may discover further members
 
         try:
-            while untried() and not (opened or denials):
+            while untried() and not opened:
                 async with bare_nursery() as nursery:
                     while left := untried():
                         tried.add(left[0])
@@ -265,7 +262,7 @@ class Route:
         """Return a connection to this replica that is ready for commands. Raises OSError and ResponseError."""
         address, silence = self._places.addresses[at], OSError("no answer")
         with trio.move_on_after(self._timeout_s):
-            stream = await self._encryption.secure(await self._connect(address), address.host, self._places.cluster)
+            stream = await self._encryption.open(self._connect, address, self._places.cluster)
             silence = _NotServing("no answer")
             try:
                 await self._shake_hands(at, stream)
@@ -278,7 +275,7 @@ class Route:
     async def _shake_hands(self, at: ReplicaId, stream: trio.abc.Stream) -> None:
         """Log in, check the identity of the replica, and learn its members. Raises as `_dial`."""
         try:
-            found = await identify(stream, self._greeting, self._places.names[at], ordered=self._is_ordered)
+            found = await identify(stream, self._login.greeting(), self._places.names[at], ordered=self._is_ordered)
         except ResponseError as error:
             if at < self._config.n:
                 raise

@@ -38,7 +38,7 @@ from epaxos.packing import SECRET_BYTES
 from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
 from epaxos.quorums import MAX_REPLICAS
 
-_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _NAME_ALLOWED: Final = "1 to 64 letters, digits, '-' or '_'"
 _HOST: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?")
 _NUMERIC: Final = re.compile(r"[0-9.]+")
@@ -150,6 +150,8 @@ class Config:
     """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""
     password: bytes | None = field(default=None, repr=False)
     """The password of the user `default`, an admin, or None."""
+    password_source: Secret | None = field(default=None, repr=False, compare=False)
+    """Where `password` was read, so that a client can read it again."""
     next_password: bytes | None = field(default=None, repr=False)
     """See `UserConfig.next_password`."""
     users: tuple[UserConfig, ...] = ()
@@ -170,9 +172,9 @@ class Config:
     """True if a client was given addresses in the place of a file. Then `cluster` is empty if it is not known."""
 
     def __post_init__(self) -> None:
-        if not _NAME.fullmatch(self.cluster) and (self.cluster or not self.is_of_endpoints):
+        if not NAME.fullmatch(self.cluster) and (self.cluster or not self.is_of_endpoints):
             raise BadValue(("cluster",), self.cluster, _NAME_ALLOWED)
-        if self.cluster_id and not _NAME.fullmatch(self.cluster_id):
+        if self.cluster_id and not NAME.fullmatch(self.cluster_id):
             raise BadValue(("cluster_id",), self.cluster_id, "the id that `epaxos members --toml` prints")
         if self.protocol not in PROTOCOLS:
             raise BadValue(
@@ -251,6 +253,11 @@ class Config:
         return tuple(replica.name for replica in self.replicas if not replica.read_replica)
 
     @property
+    def needs_login(self) -> bool:
+        """True if there is a password or a user. Otherwise every client is an admin."""
+        return self.password is not None or bool(self.users)
+
+    @property
     def preferred(self) -> ReplicaId | None:
         """The replica that should lead, for a protocol that has a leader. None means any."""
         name = self.leader.preferred or self.raft.preferred
@@ -289,7 +296,7 @@ def _check_replicas(replicas: Sequence[ReplicaConfig]) -> None:
     names: set[str] = set()
     addresses: dict[Address, str] = {}
     for at, replica in enumerate(replicas):
-        if not _NAME.fullmatch(replica.name):
+        if not NAME.fullmatch(replica.name):
             raise BadValue(("replica", at, "name"), replica.name, _NAME_ALLOWED)
         if replica.name in names:
             raise BadValue(("replica", at, "name"), replica.name, "unique in the cluster")
@@ -314,7 +321,7 @@ def _check_announced(replicas: Sequence[ReplicaConfig]) -> None:
 
 
 def _check_user_name(name: str, path: KeyPath) -> None:
-    if not _NAME.fullmatch(name):
+    if not NAME.fullmatch(name):
         user, colon, _ = name.partition(":")  # other programs take `user:password`
         raise BadValue(path, f"{user}:…" if colon else name, _NAME_ALLOWED)
 
@@ -400,7 +407,8 @@ def _build(document: Mapping[str, Any], base: Path) -> Config:
     if "secret" in document:
         secret = _secret(document["secret"], ("secret",), base).value
         values["secret"] = derive_secret(secret.decode(errors="surrogateescape"))
-    values |= {key: _secret(document[key], (key,), base).value for key in _PASSWORDS if key in document}
+    sources = {key: _secret(document[key], (key,), base) for key in _PASSWORDS if key in document}
+    values |= {key: source.value for key, source in sources.items()} | {"password_source": sources.get("password")}
     if "tls" in document:
         values["tls"] = _tls(_table(document, "tls"), base)
     values["users"] = tuple(_users(document.get("user", []), base))

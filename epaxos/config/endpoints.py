@@ -10,11 +10,12 @@ import os
 import re
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
-from epaxos.config.cluster import Address, Config, ReplicaConfig, nearest
+from epaxos.config.cluster import NAME, Address, Config, ReplicaConfig, nearest
 from epaxos.config.security import LoginConfig, Secret, TlsConfig
 from epaxos.errors import ConfigError
 
@@ -44,7 +45,10 @@ def of_endpoints(text: str, overrides: Iterable[str] = ()) -> Config:
     base = Config.parse(_NO_FILE, source="the endpoints", overrides=overrides)
     addresses: dict[Address, None] = {}
     accesses: set[tuple[LoginConfig, TlsConfig | None]] = set()
-    for number, each in enumerate(map(str.strip, text.split(",")), start=1):
+    parts = [each.strip() for each in text.split(",")]
+    if any("://" in one and "@" in other and "://" not in other for one, other in combinations(parts, 2)):
+        raise ConfigError("a password in a URL has a comma. Percent-encode , / ? # in it")
+    for number, each in enumerate(parts, start=1):
         try:
             if "://" in each:
                 address, login, tls = _split_url(each, base)
@@ -81,13 +85,15 @@ def _split_url(text: str, base: Config) -> tuple[Address, LoginConfig, TlsConfig
         paths = {_TLS_FILES[name]: os.path.abspath(path) for name, path in files.items()}
         if "client_cert" in paths:
             paths = {"client_key": paths["client_cert"], **paths}
-        tls = tls or TlsConfig()
+        tls = tls or TlsConfig(peers="off")
         is_mutual = "client_cert" in paths or tls.clients == "mutual"
         tls = replace(tls, clients="mutual" if is_mutual else "required", **paths)  # type: ignore[arg-type]  # no `dir`
     elif files:
         raise ValueError("certificates need the scheme rediss")
     password = Secret(unquote_to_bytes(url.password)) if url.password else base.login.password
     login = LoginConfig(user=unquote(url.username or "") or base.login.user, password=password)
+    if login.user and not NAME.fullmatch(login.user):
+        raise ValueError("the user is malformed. A password stands behind a colon, as in redis://:PASSWORD@HOST")
     if base.login.user and base.login.user != login.user:
         raise ValueError("the URL names another user than --user")
     return Address.parse(str(Address(host, DEFAULT_PORT if port is None else port))), login, tls

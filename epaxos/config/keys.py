@@ -122,7 +122,13 @@ _KEYS: Final = (
         "kinds of connection, and native clients make plain ones",
     ),
     KeyDoc("tls.dir", "a path, from the folder of this file", '"certs"', "the folder of certificates and keys"),
-    KeyDoc("tls.ca", _PEM, '"ca.crt"', "the trusted CAs, one or more"),
+    KeyDoc(
+        "tls.ca",
+        _PEM,
+        '"ca.crt"',
+        'the trusted CAs, one or more; with `tls.peers = "off"` the default may be absent, '
+        "and clients then trust the CAs of the system",
+    ),
     KeyDoc("tls.cert", _PEM, '"replica-{name}.crt"', "the certificate of the replica `{name}`, then intermediate CAs"),
     KeyDoc("tls.key", _PEM, '"replica-{name}.key"', "the key of the replica `{name}`, without a passphrase"),
     KeyDoc("tls.client_cert", _PEM, '"client.crt"', "the certificate that native clients show, if it exists"),
@@ -135,7 +141,10 @@ _KEYS: Final = (
     ),
     KeyDoc("user.role", '"read", "write" or "admin"', "", "what the user may do; each role includes the ones before"),
     KeyDoc(
-        "user.password", _SECRET, "", "a replica reads all passwords at its start and at SIGHUP, a client only its own"
+        "user.password",
+        _SECRET,
+        "",
+        "a replica reads all passwords at its start and at SIGHUP, a client its own for each connection",
     ),
     KeyDoc("user.next_password", _SECRET, "none", "a second password that replicas accept, while clients move to it"),
     KeyDoc(

@@ -21,6 +21,7 @@ CLIENT_MODES: Final = ("mutual", *PEER_MODES)
 SECRET_BYTES_MAX: Final = 4096
 PREFIXES_MAX: Final = 64
 PREFIX_BYTES_MAX: Final = 256
+_CA: Final = "ca.crt"
 
 
 @dataclass(frozen=True)
@@ -102,7 +103,7 @@ class TlsConfig:
     peers: str = "required"
     clients: str = "required"
     dir: Path = Path("certs")
-    ca: str = "ca.crt"
+    ca: str = _CA
     cert: str = "replica-{name}.crt"
     key: str = "replica-{name}.key"
     client_cert: str = "client.crt"
@@ -117,6 +118,11 @@ class TlsConfig:
     def ca_path(self) -> Path:
         """The file of the trusted CAs."""
         return self.dir / self.ca
+
+    @property
+    def trusts_system(self) -> bool:
+        """True if clients trust the CAs of the system: peers need no CA, `ca` names none, and the default is absent."""
+        return self.peers == "off" and self.ca == _CA and not os.path.lexists(self.ca_path)
 
     def pair(self, name: str | None) -> tuple[Path, Path]:
         """Return the files with the certificate and the key of a replica, or of a client for None."""

@@ -23,6 +23,7 @@ RECORD_BYTES: Final = 1 << 14
 """The most plaintext bytes in one TLS record."""
 _FAREWELL_S: Final = 0.05
 """How long a closing connection waits for buffer space to send its last record."""
+_SCHEME: Final = "epaxos://"
 _CAUSES: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
     "KEY_VALUES_MISMATCH": "the key does not match the certificate",
@@ -51,7 +52,12 @@ def cause(error: ssl.SSLError) -> str:
 
 def member_uri(cluster: str, name: str) -> str:
     """Return the subject alternative name that identifies a replica."""
-    return f"epaxos://{cluster}/{name}"
+    return f"{_SCHEME}{cluster}/{name}"
+
+
+def is_of_a_replica(certificate: Certificate) -> bool:
+    """True if a certificate names a replica of any cluster."""
+    return any(kind == "URI" and name.startswith(_SCHEME) for kind, name in certificate.get("subjectAltName", ()))
 
 
 def members_in(certificate: Certificate, cluster: str) -> list[str]:

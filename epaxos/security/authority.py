@@ -122,7 +122,7 @@ class Authority:
     def summaries(self) -> list[Summary]:
         """Describe the CAs and their certificates. An intermediate CA is listed with the first file that holds it."""
         files: dict[x509.Certificate, Path] = {}
-        for path in (self.tls.ca_path, *(pair[0] for pair in self._found())):
+        for path in (*self._ca_files(), *(pair[0] for pair in self._found())):
             for each in _certificates(path):
                 files.setdefault(each, path)
         return [
@@ -138,16 +138,23 @@ class Authority:
 
     def faults(self) -> list[str]:
         """Return a sentence for each certificate that is foreign, or has expired itself or by its chain."""
-        issued, trusted, faults = self._issued(), _certificates(self.tls.ca_path), []
+        issued, trusted, faults = self._issued(), self._trusted(), []
         for pair, each in self._found().items():
             expired = [ca for ca in _path(each, [*_certificates(pair[0]), *trusted]) if _has_expired(ca)]
-            if pair not in issued:
+            is_public = self.tls.peers == "off" and pair in map(self.tls.pair, self._config.names)
+            if pair not in issued and (self._replicas_in(each) or not is_public):
                 faults.append(f"{pair[0]} is of no trusted CA: delete it and its key, and run `epaxos certs add`")
             elif expired == [each]:
                 faults.append(f"{pair[0]} has expired: run `epaxos certs renew`")
             elif expired:
                 faults.append(f"the CA {_common_name(expired[-1].subject)} of {pair[0]} has expired: replace the CA")
         return faults
+
+    def _ca_files(self) -> list[Path]:
+        return [] if self.tls.trusts_system else [self.tls.ca_path]
+
+    def _trusted(self) -> list[x509.Certificate]:
+        return [each for path in self._ca_files() for each in _certificates(path)]
 
     def _found(self) -> dict[Pair, x509.Certificate]:
         """Return the certificates of replicas and clients, by the files of certificate and key."""
@@ -160,7 +167,7 @@ class Authority:
 
     def _issued(self) -> dict[Pair, x509.Certificate]:
         """Return the certificates whose chain leads to a trusted one."""
-        trusted = _certificates(self.tls.ca_path)
+        trusted = self._trusted()
         return {pair: each for pair, each in self._found().items() if _is_issued(pair[0], trusted)}
 
     def _works(self, pair: Pair) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial
@@ -48,7 +49,6 @@ class Certificates:
 
     def __init__(self, tls: TlsConfig, cluster: str, name: str) -> None:
         self._arguments = tls, cluster, name
-        self._paths = (tls.ca_path, *tls.pair(name))
         self.in_use = self.on_disk()
         """The contents of the files that `loaded` was made of."""
         self.loaded = load(tls, cluster, name)
@@ -57,7 +57,8 @@ class Certificates:
 
     def on_disk(self) -> tuple[bytes, ...]:
         """Return the contents of the files. Raises ConfigError."""
-        return tuple(map(read, self._paths))
+        tls, _, name = self._arguments
+        return tuple(read(path) for path in (_ca_of_replica(tls), *tls.pair(name)) if path is not None)
 
     def reload(self) -> None:
         """Load the files again. Raises ConfigError."""
@@ -80,28 +81,58 @@ def read(path: Path) -> bytes:
 
 def load(tls: TlsConfig, cluster: str, name: str) -> Loaded:
     """Load the files of a replica, and test them by a handshake in memory. Raises ConfigError."""
-    pair = tls.pair(name)
-    calling = _context(tls.ca_path, pair, is_server=False)
-    for_peers, timeless = (_context(tls.ca_path, pair, is_server=True) for _ in range(2))
-    for_clients = _context(tls.ca_path if tls.clients == "mutual" else None, pair, is_server=True)
+    pair, ca = tls.pair(name), _ca_of_replica(tls)
+    calling = _context(ca, pair, is_server=False)
+    for_peers, timeless = (_context(ca, pair, is_server=True) for _ in range(2))
+    for_clients = _context(ca if tls.clients == "mutual" else None, pair, is_server=True)
     calling.minimum_version = for_peers.minimum_version = ssl.TLSVersion.TLSv1_3
     timeless.verify_flags |= chains.NO_CHECK_TIME
+    authorities = calling.cert_store_stats()["x509"]
+    path = (
+        _path_for_clients(ca, pair) if tls.peers == "off" else _path_for_peers(calling, for_peers, tls, cluster, name)
+    )
+    trusts = lru_cache(_VERDICTS_MAX)(partial(chains.is_trusted, timeless))
+    return Loaded(calling, for_peers, for_clients, min(map(_expiry_s, path)), _renew_at_s(path), authorities, trusts)
+
+
+def _ca_of_replica(tls: TlsConfig) -> Path | None:
+    """Return the file of the CAs. A replica that verifies nobody may lack it."""
+    return tls.ca_path if tls.peers != "off" or tls.clients == "mutual" or os.path.exists(tls.ca_path) else None
+
+
+def _path_for_peers(
+    calling: ssl.SSLContext, answering: ssl.SSLContext, tls: TlsConfig, cluster: str, name: str
+) -> list[Certificate]:
+    """Return the `_lasting_path` of a certificate that peers accept at both ends of a link. Raises ConfigError."""
+    pair = tls.pair(name)
     try:
-        called = _shake_hands(calling, for_peers)
+        caller = _shake_hands(calling, answering)
     except ssl.SSLError as error:
         raise ConfigError(
-            f"{pair[0]}: {cause(error)}. A replica needs a current certificate for serverAuth and clientAuth, from a "
-            f"CA in {tls.ca_path}: see `epaxos certs --help`"
+            f"{pair[0]}: {cause(error)}. With TLS between peers, a replica needs a current certificate for serverAuth "
+            f"and clientAuth, from a CA in {tls.ca_path}: see `epaxos certs --help`"
         ) from None
-    if name not in (named := members_in(called.certificate(), cluster)):
+    if name not in (named := members_in(caller.certificate(), cluster)):
         whose = f"that of {', '.join(named)}" if named else f"that of no replica of {cluster}"
         raise ConfigError(
             f"{pair[0]} is {whose}: it lacks the subject alternative name URI:{member_uri(cluster, name)}"
         )
-    path = _lasting_path(called, calling, pair)
-    trusts = lru_cache(_VERDICTS_MAX)(partial(chains.is_trusted, timeless))
-    authorities = calling.cert_store_stats()["x509"]
-    return Loaded(calling, for_peers, for_clients, min(map(_expiry_s, path)), _renew_at_s(path), authorities, trusts)
+    return _lasting_path(caller, calling, pair)
+
+
+def _path_for_clients(ca: Path | None, pair: tuple[Path, Path]) -> list[Certificate]:
+    """Return the `_lasting_path` of a certificate that only clients see. Raises ConfigError.
+
+    The replica cannot know which CAs its clients trust. So it trusts its own chain, and checks dates and purpose.
+    """
+    calling = _context(pair[0], None, is_server=False)
+    if ca is not None:
+        calling.load_verify_locations(ca)
+    try:
+        caller = _shake_hands(calling, _context(None, pair, is_server=True))
+    except ssl.SSLError as error:
+        raise ConfigError(f"{pair[0]}: {cause(error)}. Clients need a current certificate for serverAuth") from None
+    return _lasting_path(caller, calling, pair)
 
 
 def refusal_reason(ca: Path, pair: tuple[Path, Path], *, is_replica: bool) -> str:
@@ -117,16 +148,16 @@ def refusal_reason(ca: Path, pair: tuple[Path, Path], *, is_replica: bool) -> st
 
 
 def _shake_hands(calling: ssl.SSLContext, answering: ssl.SSLContext) -> Cipher:
-    """Do a handshake in memory, and return the called end. Raises SSLError."""
+    """Do a handshake in memory, and return the calling end. Raises SSLError."""
     caller, called = Cipher(calling), Cipher(answering)
     while not all([caller.shake(called.outgoing.read()), called.shake(caller.outgoing.read())]):
         pass
-    return called
+    return caller
 
 
-def _lasting_path(called: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Path]) -> list[Certificate]:
-    """Return the certificates whose expiry ends the trust in a replica's own. `called` has verified it."""
-    path = called.verified_path()
+def _lasting_path(caller: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Path]) -> list[Certificate]:
+    """Return the certificates whose expiry ends the trust in a replica's own. `caller` has verified it."""
+    path = caller.verified_path()
     trusted: list[tuple[Certificate, bytes]] = sorted(
         zip(trusting.get_ca_certs(), trusting.get_ca_certs(binary_form=True), strict=True),
         key=lambda each: -_expiry_s(each[0]),
@@ -136,7 +167,7 @@ def _lasting_path(called: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Pa
             alone = _context(None, pair, is_server=True)
             alone.verify_mode = ssl.CERT_REQUIRED
             alone.load_verify_locations(cadata=encoded)
-            if chains.is_trusted(alone, called.chain()):
+            if chains.is_trusted(alone, caller.chain()):
                 path[-1] = ca
     # Replicas stop at the first trusted CA, while most Redis clients go on to the root.
     while all(each["subject"] != path[-1]["issuer"] for each in path):
@@ -156,7 +187,10 @@ def _renew_at_s(path: Sequence[Certificate]) -> int:
 
 
 def client_context(tls: TlsConfig, *, checks_host: bool = False) -> ssl.SSLContext:
-    """Return the context of a client, for the files as they are now. Raises ConfigError."""
+    """Return the context of a client, for the files as they are now. Raises ConfigError.
+
+    It trusts the CAs of the system if `tls.trusts_system`. Those vouch only for hosts, so it then checks the host.
+    """
     pair = tls.pair(None)
     try:
         contents = tuple(map(read, pair))
@@ -164,12 +198,19 @@ def client_context(tls: TlsConfig, *, checks_host: bool = False) -> ssl.SSLConte
         if tls.clients == "mutual":
             raise
         contents = ()
-    return _client_context(tls.ca_path, pair if contents else None, checks_host, (read(tls.ca_path), *contents))
+    shown = pair if contents else None
+    if tls.trusts_system:
+        return _client_context(None, shown, True, contents)
+    return _client_context(tls.ca_path, shown, checks_host, (read(tls.ca_path), *contents))
 
 
 @lru_cache(maxsize=8)
-def _client_context(ca: Path, pair: tuple[Path, Path] | None, checks_host: bool, _contents: object) -> ssl.SSLContext:
+def _client_context(
+    ca: Path | None, pair: tuple[Path, Path] | None, checks_host: bool, _contents: object
+) -> ssl.SSLContext:
     context = _context(ca, pair, is_server=False)
+    if ca is None:
+        context.load_default_certs()
     context.check_hostname = checks_host
     return context
 

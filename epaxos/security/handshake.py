@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from epaxos.net.encrypted import Cipher, TlsStream, cause, members_in
+from epaxos.net.encrypted import Cipher, TlsStream, cause, is_of_a_replica, members_in
 from epaxos.net.endpoint import READ_BYTES, reason
 from epaxos.security.chains import verify
 
@@ -24,6 +24,10 @@ CPU_SHARE: Final = 0.5
 
 class Plain(ConnectionError):
     """The other end does not speak TLS."""
+
+
+class Unnamed(ConnectionError):
+    """The certificate of the other end is trusted, but is not that of a replica of any cluster."""
 
 
 class Pace:
@@ -65,7 +69,7 @@ class Pace:
 async def call(under: trio.abc.Stream, context: ssl.SSLContext, cluster: str, host: str | None = None) -> TlsStream:
     """Encrypt a new connection to a replica of the cluster, or close it. Raises OSError. Sets no time limit.
 
-    If the context checks the host's name, that takes the place of the cluster's.
+    If the context checks the host's name, that takes the place of the cluster's. Otherwise it may raise `Unnamed`.
     """
     stream = TlsStream(under)
     try:
@@ -79,6 +83,8 @@ async def call(under: trio.abc.Stream, context: ssl.SSLContext, cluster: str, ho
             data = await receive(under)
         stream.cipher = cipher
         if not context.check_hostname:
+            if not is_of_a_replica(cipher.certificate()):
+                raise Unnamed(f"TLS: the certificate names no replica of cluster {cluster}")
             identify(stream, cluster)
     except BaseException as error:
         await trio.aclose_forcefully(under)

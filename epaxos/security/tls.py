@@ -22,6 +22,7 @@ from epaxos.runtime.signal import Signal
 from epaxos.security import handshake
 from epaxos.security.certificates import Certificates, Loaded, Verified, certificates_of
 from epaxos.security.refusals import Refusals
+from epaxos.security.users import open_door
 
 LOOK_EVERY_S: Final = 1.0
 """How often the files are compared with those in use. They are loaded when two looks agree: copying takes a moment."""
@@ -69,6 +70,13 @@ class Tls:
         self._calls: Verified = WeakKeyDictionary()
         self._outdated = Signal()
         self._reload_error = ""
+        self._logins: list[Callable[[], bool]] = []
+        """For each client port that other machines reach without a certificate: whether it needs a login now."""
+
+    @property
+    def is_login_off(self) -> bool:
+        """True if a client on another machine needs neither a password nor a certificate."""
+        return not all(needs_login() for needs_login in self._logins)
 
     def status(self) -> TlsStatus | None:
         """Return the modes and the expiry time, or None without TLS."""
@@ -165,10 +173,15 @@ class Tls:
                 nursery.start_soon(self._renew_connections, nursery)
                 nursery.start_soon(self._warn_of_expiry)
 
-    def listening_for_clients(self, listeners: Iterable[trio.SocketListener]) -> None:
-        """Warn if other machines can connect without TLS. An embedded replica may have no such port."""
+    def listening_for_clients(self, listeners: Iterable[trio.SocketListener], needs_login: Callable[[], bool]) -> None:
+        """Warn if other machines can connect without TLS, or without a login. An embedded replica may have no port."""
         for listener in listeners:
-            self._warn_if_plain("clients", self._clients, Address(*listener.socket.getsockname()[:2]))
+            address = Address(*listener.socket.getsockname()[:2])
+            self._warn_if_plain("clients", self._clients, address)
+            if self._clients != "mutual" and not is_loopback(address.host):
+                self._logins.append(needs_login)
+                if not needs_login():
+                    self._log.event("login_off", open_door(str(address)))
 
     def _warn_if_plain(self, kind: str, mode: str, address: Address) -> None:
         if mode in ("off", "optional") and not is_loopback(address.host):

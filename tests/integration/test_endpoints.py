@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from epaxos import Client, ConfigError, Rejected, ResponseError
+from epaxos.cli.redis_connection import Connection
 from epaxos.config.endpoints import client_config, of_endpoints
+from epaxos.errors import Refused
 from epaxos.testing.operations.world import FILE, World
 from tests.support.world import failure, in_a_world, result
 
@@ -102,6 +105,8 @@ def test_a_url_gives_the_login_and_the_certificates() -> None:
         ("http://u:sesame@a", "the scheme is unknown"),
         ("redis://u:sesame,x@a", "Percent-encode"),
         ("redis://u:1?sesame=@a", "Percent-encode"),
+        ("redis://sesame$,x@a", "Percent-encode"),
+        ("redis://sesame!@a", "behind a colon"),
         ("redis://a/3", "a database other than 0"),
         ("rediss://a?ssl_ca_cert=x", "did you mean ssl_ca_certs?"),
         ("redis://a?ssl_ca_certs=x", "need the scheme rediss"),
@@ -111,6 +116,22 @@ def test_a_url_gives_the_login_and_the_certificates() -> None:
 def test_a_wrong_endpoint_is_explained_without_its_password(text: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(complaint)) as caught:
         of_endpoints(text)
+    assert "sesame" not in str(caught.value)
+
+
+def test_a_password_in_the_place_of_the_user_is_not_repeated() -> None:
+    for config in ("redis://sesame@a", Path("redis://sesame@a")):
+        with pytest.raises(ConfigError) as caught:
+            Client(config)
+        assert "sesame" not in str(caught.value)
+
+
+@pytest.mark.trio
+async def test_a_source_without_auth_does_not_print_its_password() -> None:
+    mine, theirs = trio.testing.memory_stream_pair()
+    await theirs.send_all(b"-ERR unknown command 'AUTH', with args beginning with: 'sesame' \r\n")
+    with pytest.raises(Refused, match="the source refuses the login") as caught:
+        await Connection(mine, "the source", is_replica=False).log_in("sesame")
     assert "sesame" not in str(caught.value)
 
 

@@ -7,12 +7,13 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
 from click.testing import CliRunner
 
-from epaxos import Client, Rejected
+from epaxos import Client, ConfigError, Rejected
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import replica
 from epaxos.cli.commands.config import config_check
@@ -22,7 +23,7 @@ from epaxos.config.reload import reloaded
 from epaxos.observe.log import Log
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.world import World
-from tests.support.world import OPS, events, in_a_world, result, user
+from tests.support.world import OPS, events, in_a_world, result, told, user
 
 
 async def reload(world: World, tables: str, *hosts: Host, limits: str = "") -> list[str]:
@@ -95,6 +96,52 @@ async def test_users_change_under_load_without_a_failed_command(world: World) ->
     await reload(world, OPS + user("shop", password='"two"'), world.hosts[0])
     await trio.sleep(2)
     assert ": user" in str((await world.run("health", *ops)).result["faults"])
+
+
+@in_a_world
+async def test_a_client_follows_its_password_file_and_passes_a_replica_that_refuses(world: World, tmp_path) -> None:
+    await world.found(3)
+    await reload(world, OPS + user("default"))
+    (file := tmp_path / "password").write_text("one\n")
+    source, replicas = f'{{ file = "{file}" }}', world.config(world.hosts, "")
+    texts = f"password = {source}\n{replicas}", replicas + user("default", password=source)
+    configs = [Config.parse(each) for each in (*texts, f"{replicas}[login]\npassword = {source}")]
+    missed, near, _ = world.hosts
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(Client(each, near.name)) for each in configs]
+        clients.append(await stack.enter_async_context(Client(configs[0], missed.name)))
+        assert [await kv.incr("n") for kv in clients[:3]] == [1, 2, 3]
+        await reload(world, OPS + user("default", password='"two"'), *world.hosts[1:])
+        file.write_text("two\n")
+        assert await clients[3].incr("n") == 4
+        file.write_text("")  # as while it is copied
+        with pytest.raises(ConfigError, match="must hold a secret"):
+            Client(Config.parse(texts[1]))
+        assert await say(await connect(near, "ops"), "CLIENT", "KILL", "USER", "default") == b":4\r\n"
+        await trio.sleep(1)
+        assert await clients[3].incr("n") == 5
+        file.write_text("two\n")
+        world.kill(near)
+        assert [await kv.incr("n") for kv in clients] == [6, 7, 8, 9]
+        assert b" user=default " in await clients[0].execute("CLIENT", "INFO")
+
+
+@in_a_world
+async def test_an_open_door_is_named_until_a_reload_closes_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def warnings() -> list[bool]:
+        said = [await told(world, 0, *words) for words in (["health", *ops], ["config", "check", host.file])]
+        return ["is an admin without a login" in each for each in said]
+
+    for module in ("epaxos.net.tcp", "epaxos.security.tls"):  # all hosts of the world are on the loopback
+        monkeypatch.setattr(f"{module}.is_loopback", lambda host: False)
+    await world.found(1)
+    (host,) = world.hosts
+    ops = "--endpoint", f"redis://ops:one@{host.client}"
+    assert [each["level"] for each in events(host, "login_off")] == ["warning"]
+    assert await warnings() == [True, True]
+    assert (await result(world, "health", *ops))["login_off"] == [host.name]
+    await reload(world, OPS)
+    assert await warnings() == [False, False]
 
 
 @in_a_world

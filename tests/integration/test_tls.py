@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import random
 import shutil
+import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
@@ -19,7 +21,10 @@ from trio.testing import MockClock
 
 from epaxos import Client, Rejected
 from epaxos.cli import status
-from epaxos.config import Address
+from epaxos.client.access import Encryption
+from epaxos.config import Address, Config
+from epaxos.config.limits import LimitsConfig
+from epaxos.config.security import TlsConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import TOO_MANY_CLIENTS, Gateway
 from epaxos.net.encrypted import Cipher, TlsStream
@@ -28,14 +33,14 @@ from epaxos.observe.health import Health
 from epaxos.observe.log import Log
 from epaxos.security import handshake
 from epaxos.security.authority import Authority
-from epaxos.security.certificates import certificates_of
+from epaxos.security.certificates import _client_context, certificates_of
 from epaxos.security.tls import REVOKE_AFTER_S, Tls
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig
-from tests.support.certificates import context_of, secured, spoil
+from tests.support.certificates import Signed, context_of, secured, spoil, write_pem
 from tests.support.cluster import linked, set_world
-from tests.support.fake_replica import request
+from tests.support.fake_replica import ALONE, FakeReplica, request
 from tests.support.gateway import receive, receive_rest
 
 pytestmark = pytest.mark.trio
@@ -180,6 +185,91 @@ async def test_a_client_without_a_file_checks_the_host_name(autojump_clock: Mock
     async with Client(f"rediss://other.example?{files}", connect=port.connect) as kv:
         with pytest.raises(Rejected, match=r"other\.example:6379: TLS.*(name|other\.example)"):
             await kv.set("a", "2")
+
+
+@pytest.mark.parametrize("by_file", [True, False])
+async def test_a_client_works_behind_a_proxy_that_ends_tls(
+    autojump_clock: MockClock, tmp_path: Path, nursery: trio.Nursery, by_file: bool
+) -> None:
+    tls, root = TlsConfig(dir=tmp_path), Signed("root", is_ca=True)
+    write_pem(tls.ca_path, root)
+    gateway, calls = Gateway(FakeReplica(), LimitsConfig()), []
+
+    async def connect(address: object) -> trio.abc.Stream:
+        async def serve() -> None:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await outside.do_handshake()
+                await gateway.serve(outside)
+
+        (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*tls.pair("proxy"))
+        mine, theirs = stream_pair(Wire(), Wire())
+        outside = trio.SSLStream(theirs, context, server_side=True, https_compatible=True)
+        calls.append(theirs)
+        nursery.start_soon(serve)
+        return mine
+
+    file = replace(Config.parse(ALONE.replace("127.0.0.1:2", "proxy.example:2")), tls=tls)
+    config = file if by_file else f"rediss://proxy.example:2?ssl_ca_certs={tls.ca_path}"
+    Signed("proxy", root, host="proxy.example").write(tls.pair("proxy"))
+    async with Client(config, connect=connect) as kv:
+        for _ in range(3):
+            assert await kv.get("a") is None
+            await trio.aclose_forcefully(calls[-1])
+            await trio.sleep(2)
+    encryption, before = Encryption(file), len(calls)
+    for _ in range(3):
+        await encryption.open(connect, file.replicas[0].client, file.cluster)
+    assert len(calls) - before == 3 + 1, "only the first connection is made twice"
+    Signed("proxy", root, host="other.example").write(tls.pair("proxy"))
+    async with Client(config, connect=connect) as kv:
+        with pytest.raises(Rejected, match=r"TLS.*mismatch"):
+            await kv.get("a")
+
+
+@pytest.mark.parametrize("clients", ["required", "mutual"])
+async def test_a_public_certificate_serves_clients(
+    autojump_clock: MockClock,
+    make_config: MakeConfig,
+    tmp_path: Path,
+    nursery: trio.Nursery,
+    monkeypatch: pytest.MonkeyPatch,
+    clients: str,
+) -> None:
+    tls = TlsConfig(dir=tmp_path, peers="off", clients=clients)
+    config, root = make_config(1), Signed("public root", is_ca=True)
+    config = replace(config, tls=tls, replicas=(replace(config.replicas[0], client=Address("shop.example", 1)),))
+    middle = Signed("public intermediate", root, is_ca=True, days=(-1, 100))
+    Signed("shop", middle, host="shop.example").write(tls.pair("CA"), middle)
+    write_pem(tmp_path / "system.crt", root)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "system.crt"))
+    _client_context.cache_clear()
+    if clients == "mutual":  # only the clients' own CA vouches for clients
+        write_pem(tls.ca_path, own := Signed("own", is_ca=True))
+        Signed("web", own).write(tls.pair(None))
+        tls = replace(tls, ca="system.crt")
+    async with open_cluster(config, Kv) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        assert round((cluster.replicas["CA"].status()["tls"]["expires_at_s"] - time.time()) / 86_400) == 100
+        port = Port(cluster, nursery)
+        async with Client(replace(config, tls=tls), connect=port.connect) as kv:
+            assert await kv.incr("n") == 1
+        if clients == "required":
+            async with Client("rediss://shop.example", connect=port.connect) as kv:
+                assert await kv.incr("n") == 2
+            async with Client("rediss://other.example", connect=port.connect) as kv:
+                with pytest.raises(Rejected, match=r"TLS.*mismatch"):
+                    await kv.incr("n")
+        assert not Authority(config).faults() and ["shop.example"] in [
+            each.hosts for each in Authority(config).summaries()
+        ]
+        Signed("shop", middle, host="shop.example", days=(-2, -1)).write(tls.pair("CA"), middle)
+        await trio.sleep(3)
+        assert "has expired" in said(cluster, "CA", "tls_reload_failed")
+        Signed("shop", middle, host="shop.example", days=(-1, 50)).write(tls.pair("CA"), middle)
+        await trio.sleep(3)
+        assert cluster.events("CA", "tls_reloaded")
+    _client_context.cache_clear()
 
 
 async def test_the_status_allows_for_the_round_trips_of_tls(
@@ -360,7 +450,7 @@ async def test_warnings(
     config, out = secured(cluster.config, tmp_path, peers=mode, clients=mode), io.StringIO()
     config = replace(config, replicas=(replace(config.replicas[0], peer_listen=Address(host, 1)),))
     tls = Tls(config, "CA", Log("CA", out=out))
-    tls.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})])
+    tls.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})], lambda: True)
     with trio.move_on_after(1):
         await tls.run()
     assert out.getvalue().count("tls_off") == lines and "tls_expiring" not in out.getvalue()

@@ -20,7 +20,10 @@ from epaxos.security.authority import Authority
 
 
 class Signed:
-    """A certificate from another tool than `epaxos certs`. `days` has its first and its last day, counted from now."""
+    """A certificate from another tool than `epaxos certs`. `days` has its first and its last day, counted from now.
+
+    With a `host` it is as public CAs issue them: only for servers, and without the name of a replica.
+    """
 
     def __init__(
         self,
@@ -28,6 +31,7 @@ class Signed:
         issuer: Signed | None = None,
         *,
         is_ca: bool = False,
+        host: str = "",
         days: tuple[float, float] = (-1, 400),
         key: ec.EllipticCurvePrivateKey | None = None,
     ) -> None:
@@ -40,7 +44,10 @@ class Signed:
             x509.BasicConstraints(is_ca, None),
             x509.SubjectKeyIdentifier.from_public_key(public),
             x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key()),
-            x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"epaxos://test/{name}")]),
+            x509.SubjectAlternativeName(
+                [x509.DNSName(host) if host else x509.UniformResourceIdentifier(f"epaxos://test/{name}")]
+            ),
+            *[x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH])] * bool(host),
         ):
             draft = draft.add_extension(extension, critical=False)
         self.pem = draft.sign(issuer.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -168,7 +168,8 @@ def test_what_a_connection_is_told_it_remembers(talk: Conversation) -> None:
     assert talk.ask("client", "setinfo", "lib-ver", "8 1").startswith(b"-ERR lib-ver cannot contain spaces")
     assert talk.understand("client", "info") == (
         b"id=42 addr=10.0.0.9:50000 laddr=10.0.0.1:6379 name=me age=0 idle=0 flags=N "
-        b"db=0 psub=0 qbuf=0 multi-mem=0 omem=0 tot-mem=0 resp=2 lib-name=redis-py lib-ver=8.1 tot-cmds=0\n"
+        b"db=0 psub=0 qbuf=0 multi-mem=0 omem=0 tot-mem=0 user=default resp=2 "
+        b"lib-name=redis-py lib-ver=8.1 tot-cmds=0\n"
     )
 
 

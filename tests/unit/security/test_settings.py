@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from cryptography.hazmat.primitives import serialization
 
 from epaxos import Client, Config, ConfigError
 from epaxos.cli.app import run
+from epaxos.client.access import Login
 from epaxos.config.security import Secret
 from epaxos.security.certificates import load
 from epaxos.security.users import Users, needs_admin
@@ -99,6 +101,34 @@ def test_a_redis_url_in_the_wrong_place_is_repeated_without_its_password(
     ):
         assert run([*line.split(), "--json"]) == 2
         assert "98765" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("overrides", "is_open"),
+    [
+        ("", False),
+        ("replica.CA.client_listen=*:6379", True),
+        ("replica.CA.client=ca.example:6379 tls.clients=required", True),
+        ("replica.CA.client=ca.example:6379 tls.clients=mutual", False),
+        ("replica.CA.client=ca.example:6379 password=word", False),
+    ],
+)
+def test_config_check_names_an_open_door(
+    tmp_path: Path, cluster_text: ClusterText, capsys: pytest.CaptureFixture[str], overrides: str, is_open: bool
+) -> None:
+    (file := tmp_path / "cluster.toml").write_text(cluster_text())
+    assert run(["config", "check", str(file), *(f"--set={each}" for each in overrides.split())]) == 0
+    assert ("whoever reaches CA at" in capsys.readouterr().err) == is_open
+
+
+def test_a_password_in_a_pipe_is_read_once(cluster_text: ClusterText) -> None:
+    reading, writing = os.pipe()
+    os.write(writing, b"98765\n")
+    os.close(writing)
+    login = Login(Config.parse(f'password = {{ file = "/dev/fd/{reading}" }}\n' + cluster_text()))
+    os.close(reading)
+    with Path(__file__).open():  # it gets the number of the pipe
+        assert login.greeting().endswith(b"\r\n98765\r\n")
 
 
 def test_a_new_subcommand_is_for_admins() -> None:
