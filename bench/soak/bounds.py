@@ -1,4 +1,4 @@
-"""The disk space and memory that a replica may take, as `docs/how-to/soak.md` states them."""
+"""The disk space and memory that a replica may take, as the README beside this file states them."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from tests.manual.examples import EXAMPLES, NOT_RUN, ROOT, matches, of_page, sma
 
 pytestmark = pytest.mark.e2e
 
+WRITING: Final = ROOT / "tests" / "scenarios" / "writing.md"
 SITES: Final = ("CA", "VA", "IR")
 IN_A_LAB: Final = "epaxos topology (up|exec|status|measure|set|partition|heal|down)"
 WITH_A_DIRECTORY: Final = "epaxos (replica|inspect)"
@@ -102,7 +103,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder, data = tmp_path_factory.mktemp("files"), tmp_path_factory.mktemp("data")
     (folder / "mine.toml").write_text(first_block("reference/topology.md", "toml"))
     (folder / "mine.csv").write_text(first_block("reference/topology.md", "csv"))
-    (folder / "crossing.txt").write_text(first_block("how-to/write-a-scenario.md", "text"))
+    (folder / "crossing.txt").write_text(blocks(WRITING)[0].text)
     (folder / "backup.sh").write_text('#!/bin/sh\n[ "$*" = --full ] && [ "$EPAXOS_TOKEN" -gt 0 ]\n')
     (folder / "backup.sh").chmod(0o755)
     (folder / "tests").symlink_to(ROOT / "tests")
@@ -136,7 +137,7 @@ def test_the_examples_with_a_data_directory_succeed(tmp_path: Path) -> None:
 
 
 def test_the_page_about_scenarios_shows_the_real_output(files: Path) -> None:
-    assert blocks(ROOT / "docs" / "how-to" / "write-a-scenario.md")[1].text in (files / "crossing.txt").read_text()
+    assert blocks(WRITING)[1].text in (files / "crossing.txt").read_text()
 
 
 @pytest.mark.netns

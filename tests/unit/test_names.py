@@ -13,7 +13,7 @@ from tests.support.modules import MODULES
 pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("tests/*/README.md")]
+PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("tests/*/*.md")]
 OF_THE_READER = {"visits.py", "tickets.py", "counters.py", "Job.due"}
 """Names in the programs of users, which examples make up."""
 
