@@ -12,7 +12,7 @@ from epaxos.backup.recover import recovered
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
 from epaxos.errors import ConfigError
-from epaxos.machines.interface import BatchMachine, StateMachine
+from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.storage.identity import takes_machine
 
@@ -22,7 +22,8 @@ def load_state(
 ) -> dict[str, Any]:
     """Give a new machine the state of a backup file, or that which `recover` finds in one stopped directory. It blocks.
 
-    Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError and MachineError.
+    A database is committed. Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError
+    and MachineError.
     """
     if isinstance(machine, Replicated):
         return load_state(source, ObjectMachine(lambda: machine), progress=progress)
@@ -40,6 +41,10 @@ def load_state(
                 f"{path}: is for the state machine {backup.manifest.machine!r}, not {name!r}. Read it with that "
                 "machine, through `epaxos.load_state`"
             )
+        if isinstance(machine, DurableStateMachine) and machine.committed():
+            raise ConfigError("the machine's database is that of a replica: give `load_state` a machine with a new one")
         progress("loading the state")
         applier = apply(backup, OpaqueMachine(machine) if isinstance(machine, StateMachine) else machine)
+        if isinstance(machine, DurableStateMachine):
+            machine.commit(b"")  # no position, since it belongs to no data directory
         return backup.summary() | {"newest_ms": applier.newest_ms}

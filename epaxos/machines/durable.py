@@ -12,6 +12,7 @@ from typing import Final
 
 from epaxos import cbor
 from epaxos.errors import MachineError, ProtocolError, StorageError
+from epaxos.machines.guard import Guard, LostTransaction
 from epaxos.machines.interface import Database, DurableStateMachine
 from epaxos.storage.damage import newer
 from epaxos.storage.identity import DiskHistory, PeerRecord
@@ -30,10 +31,13 @@ _REPAIR: Final = "Correct that, then restart: nothing is lost"
 class MachineDatabase(Database):
     """The database of a machine that runs on one data directory."""
 
-    def __init__(self, machine: DurableStateMachine, disk_history: DiskHistory, reached: Callable[[], int]) -> None:
+    def __init__(
+        self, machine: DurableStateMachine, guard: Guard | None, disk_history: DiskHistory, reached: Callable[[], int]
+    ) -> None:
         """`disk_history` is that of the directory, this incarnation included. `reached` counts the commits that it has
         synced."""
         self._machine = machine
+        self._guard = guard
         self._disk_history = disk_history
         self._reached = reached
         self.commits_before_view = machine.commits_before_view
@@ -72,7 +76,9 @@ class MachineDatabase(Database):
         seen = self._disk_history.seen(self._reached())
         position = cbor.dumps([VERSION, sccs, seen.disk, seen.incarnation, seen.life, seen.reached])
         try:
-            self._machine.commit(position)
+            (self._guard or self._machine).commit(position)
+        except LostTransaction:
+            raise
         except Exception as error:
             raise MachineError(f"{self._name}.commit raised {type(error).__name__}: {error}. {_REPAIR}") from error
 

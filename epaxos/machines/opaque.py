@@ -6,22 +6,28 @@ that names no key touches the whole state, so it is ordered against everything.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
+from pathlib import Path
+from time import monotonic
 from typing import Final
 
 from epaxos.command import HEADER, OPTION_1, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import EpaxosError, MachineError, Refused
+from epaxos.machines.guard import Guard, LostTransaction
 from epaxos.machines.interface import (
     SNAPSHOT_VERSIONS,
     BatchMachine,
     DescribedMachine,
+    DurableStateMachine,
     Frozen,
     FrozenChunks,
     StateMachine,
     has_snapshots,
 )
+from epaxos.machines.spool import spooled
 from epaxos.packing import first_flags, payloads, read_mask
+from epaxos.runtime.long_calls import SLOW_S
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
@@ -110,10 +116,26 @@ def _outcome_of(reply: bytes) -> bytes | Refused:
 class OpaqueMachine(BatchMachine):
     """Runs a `StateMachine`, one command at a time. Its exceptions come out as MachineError."""
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(
+        self, machine: StateMachine, directory: Path | None = None, warn: Callable[[str], object] = lambda _: None
+    ) -> None:
+        """A large state waits in `directory` until its snapshot is written. `warn` is that of `Guard`."""
         self.machine = machine
+        self._directory = directory
         self._name = type(machine).__name__
-        self._marks_reads = isinstance(machine, DescribedMachine)
+        self._described = machine if isinstance(machine, DescribedMachine) else None
+        self.guard = None
+        """The guard of a program's own database. The machines that come with epaxos keep their transactions."""
+        if isinstance(machine, DurableStateMachine) and self._described is None:
+            self.guard = Guard(machine, warn)
+        self.has_run = False
+        """True if a command has run since the state was last frozen, even a query."""
+        self.written_bytes = 0
+        """The size of the batches that have written."""
+        self.frozen_s = 0.0
+        """The time for which the last snapshot has held up the replica, if that was `SLOW_S` or more."""
+        self.reading_since_s: float | None = None
+        """While a client here waits for a query that runs: the time of `monotonic` at which its batch began."""
         self.snapshot_version = machine.snapshot_version
         if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < SNAPSHOT_VERSIONS:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
@@ -123,10 +145,21 @@ class OpaqueMachine(BatchMachine):
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         queries = read_mask(batch.data, HEADER.size)
-        if not spans and 1 in queries:
+        if 0 in queries:
+            self.written_bytes += len(batch.data)
+        if self._described is not None:
+            self._described.running_batch = batch.name
+        if 1 not in queries:
+            replies = self._apply(commands, queries)
+        elif spans:
+            self.reading_since_s = monotonic()
+            try:
+                replies = self._apply(commands, queries)
+            finally:
+                self.reading_since_s = None
+        else:
             self._apply_unless(self.skipped(batch), commands, queries)
             return []
-        replies = self._apply(commands, queries)
         if spans.count(1) == len(spans) == len(replies):
             return replies
         each = iter(replies)
@@ -138,7 +171,7 @@ class OpaqueMachine(BatchMachine):
         `propose` may name only keys to read and still have an effect, so it takes the flag `QUERY`. But the reads of a
         replicated object are marked in its class, also where an earlier release has proposed them without the flag.
         """
-        if self._marks_reads:
+        if self._described is not None:
             return read_mask(batch.data, HEADER.size)
         return first_flags(batch.data, HEADER.size).translate(_IS_QUERY)
 
@@ -147,11 +180,16 @@ class OpaqueMachine(BatchMachine):
 
     def load(self, chunks: Iterable[bytes]) -> None:
         self.machine.load(chunks)
+        if self.guard is not None:
+            self.guard.loaded()
 
     def freeze(self) -> Frozen:
-        if not has_snapshots(self.machine):
+        machine, began_s, self.has_run = self.machine, monotonic(), False
+        if not has_snapshots(machine):
             raise MachineError(f"{self._name} lacks `save` or `load`, so the log grows without a bound")
-        view = self.machine.frozen_view()
+        has_view = getattr(machine.frozen_view, "__func__", None) is not StateMachine.frozen_view
+        view = machine.frozen_view() if has_view else spooled(machine.save(), self._directory)
+        self.frozen_s = took_s if (took_s := monotonic() - began_s) >= SLOW_S else 0.0
         return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
 
     def _apply_unless(self, skipped: bytes, commands: Sequence[bytes], queries: bytes) -> None:
@@ -166,10 +204,11 @@ class OpaqueMachine(BatchMachine):
 
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         """Return the reply to each command. `queries` has a byte for each: 1 if it only reads."""
-        apply, replies = self.machine.apply, list[bytes]()
+        apply, guard, replies = self.machine.apply, self.guard, list[bytes]()
+        self.has_run |= bool(commands)
         for command in commands:
             try:
-                result = apply(command)
+                result = apply(command) if guard is None else guard.apply(command, is_query=bool(queries[len(replies)]))
                 if type(result) is not bytes:
                     raise MachineError(f"{self._name}.apply returned {type(result).__name__}, not bytes")
                 replies.append(result if result < _ESCAPE else _escaped(result))
@@ -186,7 +225,7 @@ class OpaqueMachine(BatchMachine):
         else:
             failure = MachineError(f"{self._name}.apply raised {type(error).__name__}: {error}")
             failure.__cause__ = error
-        if is_query:
+        if is_query and not isinstance(error, LostTransaction):
             return _refusal(failure)
         failure.position = position
         raise failure

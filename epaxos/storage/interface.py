@@ -20,6 +20,7 @@ import abc
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NamedTuple, NewType, Protocol as Interface, runtime_checkable
 
 from epaxos.accel import quick
@@ -182,6 +183,8 @@ class Mounted(NamedTuple):
     """The records of the peers that were met with this volume."""
     owner: Owner
     """The owner as it is stored, which overrides the one that was asked for."""
+    scratch: Path | None = None
+    """The directory for large nameless files, or None for that of the system."""
 
 
 class Volume(Interface):

@@ -8,7 +8,8 @@ would be passed to `propose`. The checks are:
 - **save and load**: a loaded machine is equal, behaves equally, has forgotten its earlier state, and shares nothing
   with the one that was saved; equal states are saved as equal bytes;
 - **honest footprints**: two commands that name no common key (or only read those they share) give the same replies and
-  the same state in either order, and a command that names only keys it reads changes nothing.
+  the same state in either order, and a command that names only keys it reads changes nothing;
+- **transactions**, with a database: `apply` neither commits nor rolls back, and no command makes `commit` fail.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from epaxos.machines.durable import closing_database
-from epaxos.machines.interface import FrozenChunks, StateMachine, has_snapshots
+from epaxos.machines.interface import DurableStateMachine, FrozenChunks, StateMachine, has_snapshots
 from epaxos.machines.opaque import reply_of
 from epaxos.testing.checkers.hash_seed import Elsewhere
 
@@ -151,6 +152,7 @@ def examine(make: Make, drawn: Sequence[Proposal], rng: Random, *, window: int =
     MachineFault."""
     expected = run(make, drawn)
     _check_again(make, drawn, expected)
+    _check_transactions(make, drawn)
     round_trips = _check_saves(make, drawn, expected)
     _check_view(make, drawn)
     pairs = _check_footprints(make, drawn, window)
@@ -187,7 +189,10 @@ def save(machine: StateMachine) -> tuple[bytes, ...]:
     """Return the saved state. Raises MachineFault if it is not one."""
     if not has_snapshots(machine):
         raise MachineFault("save", f"{type(machine).__name__} lacks `save` or `load`, by which states are compared")
-    chunks = tuple(view := machine.frozen_view())
+    try:
+        chunks = tuple(view := machine.frozen_view())
+    except TypeError as error:
+        raise MachineFault("save", f"raised TypeError: {error}") from error
     if any(type(chunk) is not bytes for chunk in chunks):
         raise MachineFault("save", f"gave {', '.join(type(chunk).__name__ for chunk in chunks)}; chunks are bytes")
     if isinstance(view, FrozenChunks):
@@ -331,6 +336,46 @@ def _check_round_trip(
     if loaded != chunks:
         text = "load does not replace all of the state that a machine had"
         raise MachineFault("load", f"{text}\n{_states(chunks, loaded)}\n{_after(applied)}")
+
+
+# ------------------------------------------------------------------------------------------------------ transactions
+
+
+def _check_transactions(make: Make, drawn: Sequence[Proposal]) -> None:
+    """Only `commit` may end the transaction. A replica calls it at any time, so that time must not matter."""
+    with new(make) as often, new(make) as seldom:
+        if not (isinstance(often, DurableStateMachine) and isinstance(seldom, DurableStateMachine)):
+            return
+        often.committed()
+        seldom.committed()
+        for at, proposal in enumerate(drawn):
+            command, before = _short(proposal.command), save(often)
+            apply(often, proposal.command)
+            apply(seldom, proposal.command)
+            _commit(often, drawn[: at + 1])
+            if (expected := save(often)) != (found := save(seldom)):
+                text = f"{command} rolls back earlier commands, whose clients have their results"
+                raise MachineFault("transaction", f"{text}\n{_states(expected, found)}\n{_after(drawn[:at])}")
+            if expected != before and _outlasts_rollback(make, before, proposal):
+                text = f"{command} commits, or `committed` does not undo it: after a crash it is applied twice"
+                raise MachineFault("transaction", f"{text}\n{_after(drawn[:at])}")
+
+
+def _outlasts_rollback(make: Make, before: tuple[bytes, ...], proposal: Proposal) -> bool:
+    """True if the effect of a command stays beside the position from before it. Without a position, none does."""
+    with _loaded(make, before) as machine:
+        assert isinstance(machine, DurableStateMachine)
+        _commit(machine, ())
+        apply(machine, proposal.command)
+        return bool(machine.committed()) and save(machine) != before
+
+
+def _commit(machine: DurableStateMachine, applied: Sequence[Proposal]) -> None:
+    try:
+        machine.commit(b"position")
+    except Exception as error:
+        text = f"`commit` raised {type(error).__name__}: {error}. That stops every replica, so refuse the command"
+        raise MachineFault("transaction", f"{text}\n{_after(applied)}") from error
 
 
 # -------------------------------------------------------------------------------------------------------- footprints

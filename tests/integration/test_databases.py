@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+import tracemalloc
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -17,53 +18,9 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from epaxos.replica import Replica
 from tests.conftest import ClusterText
+from tests.support.tills import Careless, Till
 
 pytestmark = pytest.mark.trio
-
-
-class Till(epaxos.DurableStateMachine):
-    """Adds numbers up. `ran` has what was applied in this life."""
-
-    def __init__(self, path: Path) -> None:
-        self.db = sqlite3.connect(path)
-        self.db.execute("CREATE TABLE IF NOT EXISTS till (id PRIMARY KEY, total, position)")
-        self.db.execute("INSERT OR IGNORE INTO till VALUES (1, 0, x'')")
-        self.db.commit()
-        self.ran: list[bytes] = []
-        self._committed = trio.Event()
-
-    def apply(self, command: bytes) -> bytes:
-        self.ran.append(command)
-        self.db.execute("UPDATE till SET total = total + ?", (int(command),))
-        return b"%d" % self.total
-
-    @property
-    def total(self) -> int:
-        return int(self.db.execute("SELECT total FROM till").fetchone()[0])
-
-    def committed(self) -> bytes:
-        self.db.rollback()
-        return bytes(self.db.execute("SELECT position FROM till").fetchone()[0])
-
-    def commit(self, position: bytes) -> None:
-        self.db.execute("UPDATE till SET position = ?", (position,))
-        self.db.commit()
-        self._committed.set()
-
-    async def settled(self) -> None:
-        """Return when everything applied is committed."""
-        while self.db.in_transaction:
-            self._committed = trio.Event()
-            await self._committed.wait()
-
-    def close(self) -> None:
-        self.db.close()
-
-    def save(self) -> Iterable[bytes]:
-        return [b"%d" % self.total]
-
-    def load(self, chunks: Iterable[bytes]) -> None:
-        self.db.execute("UPDATE till SET total = ?", (int(b"".join(chunks)),))
 
 
 @pytest.fixture
@@ -179,3 +136,83 @@ async def test_a_position_that_is_none_is_refused(
     with pytest.raises(error, match=says):
         async with epaxos.open_replica(alone, "CA", machine, data=tmp_path / "CA"):
             pass
+
+
+class Nested(Careless):
+    """Has its connection inside another object."""
+
+    db = property(lambda self: self.store["db"], lambda self, db: setattr(self, "store", {"db": db}))
+
+
+@pytest.mark.parametrize(("kind", "command"), [(Careless, b"undo"), (Careless, b"again"), (Nested, b"undo")])
+async def test_a_rollback_stops_the_replica_and_loses_nothing(alone, tmp_path, kind, command):
+    class Corrected(Till):
+        def apply(self, command):
+            return super().apply(command) if command.isdigit() else b""
+
+    with pytest.raises(epaxos.MachineError, match=r"apply has rolled back .* restart: the log has them all$"):
+        async with epaxos.open_replica(alone, "CA", kind(tmp_path / "till.db"), data=tmp_path / "CA") as replica:
+            await replica.propose_many([(b"5", [b"till"]), (b"6", [b"till"]), (command, [b"till"])])
+            await trio.sleep_forever()
+    async with epaxos.open_replica(alone, "CA", Corrected(tmp_path / "till.db"), data=tmp_path / "CA") as replica:
+        assert await replica.propose(b"0") == b"11"
+
+
+def founded_with(total, path):
+    machine = Till(path)
+    machine.load([b"%d" % total])
+    machine.db.commit()
+    return machine
+
+
+async def test_a_backup_has_the_rows_from_before_the_first_command(alone, tmp_path):
+    machine = founded_with(1000, tmp_path / "till.db")
+    async with epaxos.open_replica(alone, "CA", machine, data=tmp_path / "CA") as replica:
+        await replica.propose(b"5")
+        await replica.backup(tmp_path / "backup")
+    with closing(Till(tmp_path / "copy.db")) as copy:
+        epaxos.load_state(tmp_path / "backup", copy)
+    with closing(Till(tmp_path / "copy.db")) as copy:
+        assert copy.total == 1005, "and `load_state` has committed"
+    with closing(Till(tmp_path / "till.db")) as own, pytest.raises(epaxos.ConfigError, match="that of a replica"):
+        epaxos.load_state(tmp_path / "backup", own)
+
+
+async def test_a_new_replica_has_those_rows_and_serves_stale_reads(cluster_text, tmp_path):
+    config = Config.parse(cluster_text(2, ports=free_ports(4)) + "read_replica = true\n", source="test")
+    machine = founded_with(1000, tmp_path / "till.db")
+    async with epaxos.open_replica(config, "CA", machine, data=tmp_path / "CA") as voter:
+        await voter.propose(b"5")
+        async with epaxos.open_replica(config, "VA", lambda: Till(":memory:"), data=tmp_path / "VA") as reader:
+            assert await reader.read(b"0", stale=True) == b"1005"
+            with pytest.raises(epaxos.Rejected, match="only stale reads"):
+                await reader.read(b"0")
+
+
+async def test_the_view_of_a_machine_that_asks_for_it_comes_right_after_a_commit(alone, tmp_path):
+    class Streaming(Till):
+        commits_before_view = True
+
+        def frozen_view(self):
+            with closing(sqlite3.connect(tmp_path / "till.db")) as second:
+                return [b"%d" % second.execute("SELECT total FROM till").fetchone()]
+
+    async with epaxos.open_replica(alone, "CA", Streaming(tmp_path / "till.db"), data=tmp_path / "CA") as replica:
+        await replica.propose(b"5")
+        assert (await replica.snapshot(fresh=True)).chunks == [b"5"]
+
+
+async def test_a_snapshot_needs_memory_for_a_block_and_not_for_the_state(alone, tmp_path):
+    class Large(Till):
+        def save(self):
+            return (bytes([number]) * 2**20 for number in range(48))
+
+    async with epaxos.open_replica(alone, "CA", Large(tmp_path / "till.db"), data=tmp_path / "CA") as replica:
+        tracemalloc.start()
+        try:
+            chunks = (await replica.snapshot(fresh=True)).chunks
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 32 << 20
+    assert [chunk[0] for chunk in chunks] == list(range(48))

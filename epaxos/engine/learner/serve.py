@@ -144,6 +144,9 @@ class PullServer:
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
             return
+        if not pull.executed and self._checkpoints.lacks_first_snapshot:
+            self._checkpoints.want_agreed()
+            return  # the learner asks again
         try:
             executed = _executed(pull, epoch.configuration.n)
         except ProtocolError as error:

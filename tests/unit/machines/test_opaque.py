@@ -101,6 +101,16 @@ def test_commands_run_also_when_nobody_waits() -> None:
     assert journal.commands == [b"a", b"b"]
 
 
+def test_only_a_query_is_skipped_where_nobody_waits() -> None:
+    """A command of `propose` may name only keys to read, and still have an effect."""
+    keys = [b"a", b"b"]
+    commands = [opaque_query(b"ask", reads=keys), opaque_command(b"count", reads=keys), opaque_query(b"scan")]
+    for spans, ran in ([], [b"count"]), ([3], [b"ask", b"count", b"scan"]):
+        journal = Journal()
+        OpaqueMachine(journal).apply_batch(Batch.of(BatchNumber(0, 1, 1), pack_commands(SECRET, commands)), spans)
+        assert journal.commands == ran
+
+
 def test_spans_must_add_up() -> None:
     with pytest.raises(ValueError, match="1 commands are waited for"):
         OpaqueMachine(Journal()).apply_batch(batch(b"a", b"b"), [1])

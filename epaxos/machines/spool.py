@@ -1,0 +1,101 @@
+"""Holds the chunks of a state that may be larger than the memory."""
+
+from __future__ import annotations
+
+import marshal
+import os
+import tempfile
+import weakref
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, overload
+
+BLOCK_BYTES: Final = 1 << 22
+"""The memory that chunks may take before they go to the file."""
+_OBJECT_BYTES: Final = 48
+"""The memory of a chunk beside its content. A machine may give one for each row."""
+
+
+class _Block(NamedTuple):
+    """Consecutive chunks in the file."""
+
+    first: int
+    offset: int
+    size_bytes: int
+
+
+class Spool(Sequence[bytes]):
+    """A list of chunks, of which all but the last few are in a nameless file. That file ends with the object."""
+
+    def __init__(self, directory: Path | None = None) -> None:
+        """`directory` is the place of the file. The system's default is often in memory too."""
+        self._directory = directory
+        self._file: IO[bytes] | None = None
+        self._blocks: list[_Block] = []
+        self._written = 0
+        """The number of chunks in the file."""
+        self._rest: list[bytes] = []
+        self._rest_bytes = 0
+
+    def append(self, chunk: bytes) -> None:
+        """Add a chunk. Raises OSError, and TypeError if it is not bytes."""
+        if not isinstance(chunk, bytes):
+            raise TypeError(f"save gives {type(chunk).__name__}, not bytes")
+        self._rest.append(bytes(chunk))
+        self._rest_bytes += _OBJECT_BYTES + len(chunk)
+        if self._rest_bytes >= BLOCK_BYTES:
+            if self._file is None:
+                self._file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115  # the next line closes it
+                weakref.finalize(self, self._file.close)
+            offset = self._file.tell()
+            self._blocks.append(_Block(self._written, offset, self._file.write(marshal.dumps(self._rest))))
+            self._file.flush()
+            self._written, self._rest, self._rest_bytes = len(self), [], 0
+
+    def finished(self) -> Sequence[bytes]:
+        """Return the chunks: as a plain list, unless they needed the file."""
+        return self if self._blocks else self._rest
+
+    def _read(self, block: _Block) -> list[bytes]:
+        assert self._file is not None
+        chunks: list[bytes] = marshal.loads(os.pread(self._file.fileno(), block.size_bytes, block.offset))
+        return chunks
+
+    def __len__(self) -> int:
+        return self._written + len(self._rest)
+
+    def __iter__(self) -> Iterator[bytes]:
+        for block in self._blocks:
+            yield from self._read(block)
+        yield from self._rest
+
+    @overload
+    def __getitem__(self, at: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> list[bytes]: ...
+
+    def __getitem__(self, at: int | slice) -> bytes | list[bytes]:
+        if isinstance(at, slice):
+            return list(self)[at]
+        if (at := range(len(self))[at]) >= self._written:
+            return self._rest[at - self._written]
+        block = self._blocks[bisect_right(self._blocks, at, key=lambda block: block.first) - 1]
+        return self._read(block)[at - block.first]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, list | Spool) and len(self) == len(other) and all(map(bytes.__eq__, self, other))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+def spooled(chunks: Iterable[bytes], directory: Path | None = None) -> Sequence[bytes]:
+    """Return all of these chunks as they are now. Raises as `Spool.append`."""
+    if isinstance(chunks, list | tuple):  # they are in memory already
+        return list(chunks)
+    spool = Spool(directory)
+    for chunk in chunks:
+        spool.append(chunk)
+    return spool.finished()

@@ -1,0 +1,109 @@
+"""Has the replicas of a program's own state machine compare their states from time to time.
+
+They compare them at checkpoints, and the engine proposes one only after `limits.checkpoint_bytes` of log. Say that one
+`INSERT` has used `random()`. A quiet cluster would give three answers to one read for months, and look healthy. So this
+task proposes a checkpoint whenever commands have run since the last. Reads count too, since a faulty one changes the
+state. The checkpoint also shows whether the state can still be saved.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from epaxos.engine.core import CHECKPOINT_US
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
+from epaxos.engine.snapshot.retention import POSITIONS_MAX
+from epaxos.engine.submission import NO_CLIENT, Submit
+from epaxos.machines.interface import PLAIN_LOG, DescribedMachine, has_snapshots
+from epaxos.machines.opaque import OpaqueMachine
+from epaxos.runtime.clock import next_tick
+from epaxos.shell.driver import Driver
+
+LOOK_S: Final = 1.0
+COMPARE_S: Final = 20.0
+"""The time between two checkpoints while the log grows."""
+STAGGER_S: Final = 2.0
+"""A voter waits this much longer for each one before it, so that usually only one proposes."""
+BYTES_PER_S: Final = 2_000_000
+"""The average rate of these snapshots is at most this. A state above 40 MB is compared less often."""
+FROZEN_SHARE: Final = 0.05
+"""The most of its time for which these snapshots hold up a replica. Bytes do not tell how slowly a state is saved."""
+LITTLE_SHARE: Final = 8
+"""The log has grown little if that is less than 1/LITTLE_SHARE of the snapshot. Otherwise the renewals of one lock
+would have a state of 5 MB written again every 20 s, which is 21 GB a day."""
+BACK_OFF: Final = 4
+"""While the log grows little, each time between two checkpoints is longer by this factor."""
+LITTLE_MAX_S: Final = 3_600.0
+"""The longest of those times, once a command has written."""
+READS_FACTOR: Final = 8
+DAY_S: Final = 86_400.0
+"""While only reads run, those times are longer by that factor, up to a day."""
+
+
+class Comparison:
+    """Decides when one incarnation proposes such a checkpoint."""
+
+    def __init__(self, driver: Driver, machine: OpaqueMachine) -> None:
+        self._driver = driver
+        self._machine = machine
+        self._checkpoint = driver.engine.snapshots.checkpoint
+        self._executed_s = trio.current_time()
+        """The time of that checkpoint, or of the start."""
+        self._checkpoint_s = self._executed_s
+        """That time, or that of a later attempt at a checkpoint."""
+        self._is_new = True
+        """True until the first checkpoint: the state that a start has found was never compared."""
+        self._quiet_s = COMPARE_S
+        """The time until the next checkpoint if the log grows little."""
+        self._written_bytes = 0
+        """`OpaqueMachine.written_bytes` at the last checkpoint."""
+
+    async def run(self) -> None:
+        """Look until cancelled."""
+        driver, machine = self._driver, self._machine.machine
+        while has_snapshots(machine) and machine.machine_name != PLAIN_LOG:  # otherwise there is nothing to compare
+            await next_tick(LOOK_S)
+            if driver.engine.snapshots.checkpoint != self._checkpoint:
+                self._on_checkpoint()
+            is_suspect = isinstance(machine, DescribedMachine) and machine.is_suspect
+            if self._is_due(is_suspect=is_suspect):
+                self._checkpoint_s = trio.current_time()
+                if isinstance(machine, DescribedMachine):
+                    machine.is_suspect = False
+                driver.put(Submit(NO_CLIENT, 0, PACKED_CHECKPOINT, 1, driver.now_us() + CHECKPOINT_US))
+
+    @property
+    def _grown_bytes(self) -> int:
+        return self._machine.written_bytes - self._written_bytes
+
+    @property
+    def _grows_little(self) -> bool:
+        """The log is retained for `POSITIONS_MAX` checkpoints, so frequent ones would also cut it short."""
+        driver = self._driver
+        size_bytes = 0 if (newest := driver.engine.snapshots.newest) is None else newest.size_bytes
+        return self._grown_bytes <= max(size_bytes // LITTLE_SHARE, driver.config.limits.log_bytes // POSITIONS_MAX)
+
+    def _on_checkpoint(self) -> None:
+        now_s, engine = trio.current_time(), self._driver.engine
+        backs_off = self._grows_little and not self._is_new
+        self._quiet_s = max(COMPARE_S, BACK_OFF * (now_s - self._executed_s)) if backs_off else COMPARE_S
+        self._checkpoint, self._is_new = engine.snapshots.checkpoint, False
+        self._checkpoint_s = self._executed_s = now_s
+        self._written_bytes = self._machine.written_bytes
+
+    def _is_due(self, *, is_suspect: bool) -> bool:
+        driver, machine = self._driver, self._machine
+        lane, snapshots = driver.engine.lane, driver.engine.snapshots
+        if lane is None or not (machine.has_run or self._is_new) or not driver.readiness.has_quorum:
+            return False
+        if snapshots.is_writing or snapshots.needs_fetch:
+            return False
+        pause_s = 0.0 if is_suspect else COMPARE_S
+        if pause_s and self._grows_little:
+            has_written = self._grown_bytes or self._is_new
+            pause_s = min(self._quiet_s, LITTLE_MAX_S) if has_written else min(READS_FACTOR * self._quiet_s, DAY_S)
+        size_bytes = 0 if snapshots.newest is None else snapshots.newest.size_bytes
+        wait_s = max(pause_s, size_bytes / BYTES_PER_S, machine.frozen_s / FROZEN_SHARE)
+        return trio.current_time() >= self._checkpoint_s + wait_s + lane * STAGGER_S

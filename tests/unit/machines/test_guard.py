@@ -1,0 +1,92 @@
+"""A machine that ends the transaction of its commands: the guard in a replica, and `check_machine` before."""
+
+import sqlite3
+from contextlib import ExitStack, closing, nullcontext
+from itertools import cycle
+
+import pytest
+
+import epaxos
+from epaxos.machines.guard import Guard, LostTransaction
+from epaxos.testing import MachineFault, check_machine
+from tests.support.tills import Careless, Till
+
+
+def test_the_guard_covers_queries_views_commits_and_loaded_snapshots(tmp_path):
+    def guarded(name):
+        machine = Careless(tmp_path / name)
+        stack.callback(machine.close)
+        return machine, Guard(machine, warnings.append)
+
+    warnings = []
+    with ExitStack() as stack:
+        _, guard = guarded("query")
+        guard.apply(b"5", is_query=False)
+        with pytest.raises(LostTransaction):
+            guard.apply(b"undo", is_query=True)
+
+        machine, guard = guarded("view")
+        guard.apply(b"5", is_query=False)
+        machine.db.rollback()
+        with pytest.raises(LostTransaction, match="save or frozen_view"):
+            guard.commit(b"position")
+        assert machine.committed() == b""
+
+        machine, guard = guarded("commit")
+        guard.apply(b"5", is_query=False)
+        machine.commit = lambda position: machine.db.rollback()
+        with pytest.raises(LostTransaction, match="with an empty database"):
+            guard.commit(b"position")
+
+        machine, guard = guarded("load")
+        machine.load([b"7"])
+        guard.loaded()
+        with pytest.raises(LostTransaction):
+            guard.apply(b"undo", is_query=False)
+    assert not warnings
+
+
+def test_the_guard_warns_of_a_commit_and_lets_a_rollback_without_a_loss_pass(tmp_path):
+    warnings = []
+    with closing(Careless(tmp_path / "till.db")) as machine:
+        guard = Guard(machine, warnings.append)
+        for end in (lambda: guard.commit(b"position"), *[lambda: guard.apply(b"keep", is_query=False)] * 2):
+            guard.apply(b"5", is_query=False)
+            end()
+            with pytest.raises(epaxos.Refused):
+                guard.apply(b"undo", is_query=False)
+        assert machine.total == 15
+    assert len(warnings) == 1 and "a crash may repeat commands" in warnings[0]
+
+
+class Failing(Careless):
+    """Cannot commit a total of 6, as with a deferred foreign key."""
+
+    def commit(self, position: bytes) -> None:
+        if self.total == 6:
+            raise sqlite3.IntegrityError("FOREIGN KEY constraint failed")
+        super().commit(position)
+
+
+@pytest.mark.parametrize(
+    ("kind", "commands", "says"),
+    [
+        (Careless, [b"5", b"undo"], "b'undo' rolls back earlier commands"),
+        (Failing, [b"5", b"1"], "`commit` raised IntegrityError"),
+        (Careless, [b"5", b"1"], None),
+    ],
+)
+def test_check_machine_judges_transactions(kind, commands, says):
+    drawn = cycle(commands)
+    with pytest.raises(MachineFault, match=says) if says else nullcontext():
+        check_machine(lambda: kind(":memory:"), lambda rng: (next(drawn), [], [b"till"]), count=6)
+
+
+def test_check_machine_finds_a_commit_in_apply():
+    class Committing(Till):
+        def apply(self, command):
+            with self.db:
+                return super().apply(command)
+
+    with pytest.raises(MachineFault, match="b'5' commits"):
+        check_machine(lambda: Committing(":memory:"), lambda rng: (b"5", [], [b"till"]), count=3)
