@@ -25,7 +25,7 @@ from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import BatchNumber, InstanceId, Lane, MemberId, PeerId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
-from epaxos.machines.interface import BatchMachine
+from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import NUMBER, Message, value, wire
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import (
@@ -135,6 +135,18 @@ class Site:
         return self.engine.protocol
 
 
+class _LostDatabase(Database):
+    """A database that every start finds empty."""
+
+    commits_before_view = True
+
+    def committed(self) -> int:
+        return 0
+
+    def commit(self, sccs: int) -> None:
+        pass
+
+
 class ByHand:
     """A cluster of `n` sites. Disks sync at once unless `hold_disk` names the site, and inputs are taken at once unless
     `hold_turns` does."""
@@ -149,6 +161,7 @@ class ByHand:
         preferred: ReplicaId | None = None,
         eager: bool = False,
         unlinked: bool = False,
+        databases: bool = False,
         chance: int | None = None,
         spare: int = 0,
         options: bytes = b"",
@@ -156,7 +169,8 @@ class ByHand:
     ) -> None:
         """`limits` are those of `Limits.of`. With `chance`, protocols draw what they draw in the simulator with
         that seed. `spare` further sites are down, and join as learners when they start. `options` are the protocol's.
-        `unlinked` sites know of no link until they are told, as in the simulator.
+        `unlinked` sites know of no link until they are told, as in the simulator. With `databases` each machine has
+        one that commits before its view, and that a crash empties.
 
         Raises ConfigError for a protocol that is not in the registry.
         """
@@ -169,6 +183,7 @@ class ByHand:
         self.preferred = preferred
         self.eager = eager
         self._unlinked = unlinked
+        self._has_databases = databases
         self._forks = None if chance is None else Forks(chance)
         self.limits = Limits.of(**{"window": window, "patience_us": 0, **limits})
         self.now_us = START_US
@@ -220,6 +235,7 @@ class ByHand:
             incarnation=incarnation,
             build=watched,
             machine=self.lend_machine(i, incarnation, machine),
+            database=_LostDatabase() if self._has_databases else None,
             log=SpoiledLog(disk, self.spoiled[i]),
             limits=self.limits,
             secret=SECRET,

@@ -223,6 +223,18 @@ _ROWS: Final = (
         ("epaxos.engine.gate", "self._prefix = prefix", "pass"),
     ),
     (
+        "a-commit-inside-a-segment",
+        "unstaged-halfway",
+        "a staged segment is deleted although a part of it waits for the commit of the database",
+        ("epaxos.engine.reconfiguration", "        if self._rest is None:\n", "        if True:\n"),
+    ),
+    (
+        "a-commit-inside-a-segment",
+        "pulled-past-the-checkpoint",
+        "pulled SCCs run behind a checkpoint before the database has committed",
+        ("epaxos.engine.runner", "            if applier.unviewed is not None:\n", "            if False:\n"),
+    ),
+    (
         "m08c-half-a-pull",
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
-from epaxos.testing.sim.faults import DAMAGE, FULL_DISK, MEMBERS, SMALL_LIMITS
+from epaxos.testing.sim.faults import COMMITTED_VIEW, DAMAGE, FULL_DISK, MEMBERS, SMALL_LIMITS
 
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
@@ -76,6 +76,28 @@ ENGINE: Final[tuple[Mutant, ...]] = (
             ),
         ),
         n=3,
+    ),
+    Mutant(
+        name="viewed-before-the-commit",
+        story="a machine whose view shows only what is committed is frozen at the checkpoint, without a commit",
+        edits=(("epaxos.engine.apply.applier", "and self._database.commits_before_view:", "and False:"),),
+        n=3,
+        inside=True,
+        needs=(COMMITTED_VIEW,),
+    ),
+    Mutant(
+        name="no-door",
+        story="the SCCs behind a checkpoint run before the database has committed, so the snapshot has them too",
+        edits=(("epaxos.engine.runner", "if applier.unviewed is not None and sccs[at:]:", "if False:"),),
+        n=3,
+        needs=(COMMITTED_VIEW,),
+    ),
+    Mutant(
+        name="read-through-the-door",
+        story="a read is served although a write before it waits for the commit of the database",
+        edits=(("epaxos.execution.door", "return not self.held and self._inner", "return self._inner"),),
+        n=3,
+        needs=(COMMITTED_VIEW,),
     ),
     Mutant(
         name="forgotten-results",

@@ -548,11 +548,12 @@ VERBS: Final[dict[str, Verb]] = {
 
 CLUSTER: Final = Usage(
     "cluster N [protocol=NAME] [options=N,...] [spare=N] [retry=TIME] [preferred=SITE] [eager] [unlinked] [chance=N]"
-    " [LIMIT=N]...",
+    " [databases] [LIMIT=N]...",
     f"the first command of a file: 1 to {MAX_REPLICAS} replicas, called {LETTERS[0]}, {LETTERS[1]}, …; `preferred`"
     " is the replica that should lead, if the protocol has a leader; `eager` replicas recover at once; `unlinked` ones"
     " know of no link yet; with `chance` they draw as in the simulator with that seed; `spare` more replicas can"
     " `join`; `options` are the commit quorum of Paxos, or a 1 and the lanes of the fixed quorum of EPaxos."
+    " With `databases`, machines commit before each snapshot."
     f" LIMIT is one of {', '.join(Limits().numbers())}",
     ("protocol", "options", "spare", "retry", "preferred", "chance", *Limits().numbers()),
 )
@@ -560,7 +561,7 @@ CLUSTER: Final = Usage(
 _LIMITS: Final = {**Limits().numbers(), "batch_age_us": 0, "patience_us": 0}
 """The limits of a file that names none. Commands are proposed at once, not a millisecond later."""
 
-SWITCHES: Final = ("eager", "unlinked")
+SWITCHES: Final = ("eager", "unlinked", "databases")
 """The settings that are a word without a value."""
 
 USUAL: Final[Mapping[str, Any]] = {

@@ -1,4 +1,4 @@
-"""The database of a state machine has nothing that its replica's log may lose."""
+"""The database of a state machine has nothing that its replica's log may lose, and all that its view must show."""
 
 from __future__ import annotations
 
@@ -25,3 +25,15 @@ class BehindTheLog(Invariant):
             disk.scan(scc_key(APPLIED, sccs), APPLIED_END)
         ):
             raise self.no(f"the database of {incarnation} has {sccs} SCCs, and its log has synced fewer")
+
+
+class CommittedView(Invariant):
+    """A machine that asks for it is frozen right after a commit. Simulated machines would give a sound view anyway."""
+
+    name = "committed_view"
+    reason = "A second connection sees only what is committed, so the snapshot would lack the other commands."
+    inside = True
+
+    def viewed(self, incarnation: Incarnation, uncommitted: int) -> None:
+        if uncommitted:
+            raise self.no(f"the machine of {incarnation} is frozen {uncommitted} batches after its last commit")
