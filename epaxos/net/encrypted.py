@@ -190,7 +190,7 @@ class TlsStream(trio.abc.Stream):
             return await carry(self.under, encrypted)
         finally:
             self._endpoint = None
-            encrypted.carrier = Endpoint.carrier  # their cycle would keep the cipher's buffers until a collection
+            encrypted.release()
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self.open()
@@ -247,6 +247,10 @@ class _Encrypted(Endpoint):
         self._record_bytes = 0
         """The encrypted bytes of the current piece that are left to send."""
         self._has_ended = False
+
+    def release(self) -> None:
+        """Let go of the buffers at the end. Endpoints and their carrier form cycles, which wait for a collection."""
+        self.carrier, self._waiting = Endpoint.carrier, b""
 
     def received(self, data: bytes) -> None:
         if self._rest is not None:
