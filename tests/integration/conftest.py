@@ -16,6 +16,7 @@ from epaxos.config import Config
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import History, draw_order_from, linked, quiet, set_world
+from tests.support.lines import Security
 
 SEEDS = int(os.environ.get("EPAXOS_SEEDS", "1"))
 """Every test in virtual time runs so often, each time in another order: `make virtual`."""
@@ -72,6 +73,13 @@ async def cluster(idle: VirtualCluster[History]) -> VirtualCluster[History]:
     await linked(idle)
     await quiet(idle)
     return idle
+
+
+@pytest.fixture(scope="session")
+def securities(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Security]:
+    """Each way in which a client connects, with or without TLS."""
+    folder = tmp_path_factory.mktemp("tls")
+    return {kind: Security(kind, folder) for kind in Security.KINDS}
 
 
 @pytest.fixture

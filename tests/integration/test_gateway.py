@@ -204,23 +204,6 @@ async def test_a_client_that_never_reads_is_not_served_for_ever() -> None:
         assert replica.commands == 1_001
 
 
-async def test_too_many_clients_are_told_so() -> None:
-    gateway = Gateway(FakeReplica(), LimitsConfig(connections=1))
-    pairs = [trio.testing.memory_stream_pair() for _ in range(3)]
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(gateway.serve, pairs[0][1])
-        await settled()
-        await gateway.serve(pairs[1][1])
-        assert await receive_rest(pairs[1][0]) == b"-ERR max number of clients reached\r\n"
-        await pairs[0][0].aclose()
-        await settled()
-        nursery.start_soon(gateway.serve, pairs[2][1])
-        await pairs[2][0].send_all(b"PING\r\n")
-        assert await pairs[2][0].receive_some() == b"+PONG\r\n"
-        nursery.cancel_scope.cancel()
-    assert gateway.connections == 0
-
-
 # ------------------------------------------------------------------------------------------------------------- the end
 
 

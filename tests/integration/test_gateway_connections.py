@@ -4,40 +4,43 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import closing
+from itertools import product
 
 import pytest
 import trio
-from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
+from trio.testing import wait_all_tasks_blocked
 
 from epaxos.config.limits import LimitsConfig
 from epaxos.kv.server.context import CONNECTION_BYTES
 from epaxos.kv.server.gateway import Gateway
+from epaxos.net.encrypted import TlsStream
 from epaxos.net.endpoint import carry
 from epaxos.net.loop import Loop
 from tests.conftest import WITHIN_S
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import Site
+from tests.support.lines import Security, connect, listener
 
 pytestmark = pytest.mark.trio
 
-Line = tuple[FakeReplica, trio.SocketStream]
+Line = tuple[FakeReplica, TlsStream]
 
 
-@pytest.fixture(params=["loop", "tasks"])
-async def line(request: pytest.FixtureRequest) -> AsyncIterator[Line]:
-    """A TCP connection to a gateway, under each carrier."""
-    replica = FakeReplica()
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+@pytest.fixture(params=product(["loop", "tasks"], ["plain", "tls"]), ids="-".join)
+async def line(request: pytest.FixtureRequest, securities: dict[str, Security]) -> AsyncIterator[Line]:
+    """A TCP connection to a gateway, under each carrier, with and without TLS."""
+    (carrier, security), replica = request.param, FakeReplica()
+    replica.tls = securities[security].port()
     with closing(Loop()) as loop:
-        gateway = Gateway(replica, LimitsConfig(), carry=loop.carry if request.param == "loop" else carry)
-        async with listener, await open_stream_to_socket_listener(listener) as stream, trio.open_nursery() as nursery:
+        gateway = Gateway(replica, LimitsConfig(), carry=loop.carry if carrier == "loop" else carry)
+        async with await listener() as port, connect(port) as under, trio.open_nursery() as nursery:
             nursery.start_soon(loop.run, lambda: None)
-            nursery.start_soon(gateway.serve, await listener.accept())
-            yield replica, stream
+            nursery.start_soon(gateway.serve, await port.accept())
+            yield replica, await securities[security].call(under)
             nursery.cancel_scope.cancel()
 
 
-async def rest(stream: trio.SocketStream) -> bytes:
+async def rest(stream: TlsStream) -> bytes:
     with trio.fail_after(WITHIN_S):
         return b"".join([data async for data in stream])
 
@@ -47,7 +50,7 @@ async def test_a_half_closed_client_gets_its_replies(line: Line, tail: bytes) ->
     replica, stream = line
     replica.holding = True
     await stream.send_all(b"INCR n\r\nPING\r\n" + tail)
-    await stream.send_eof()
+    await stream.under.send_eof()
     await replica.has_submitted.wait()
     with trio.fail_after(WITHIN_S):
         await wait_all_tasks_blocked(0.02)  # the end of the input does not keep the loop busy
@@ -59,7 +62,7 @@ async def test_a_half_closed_client_gets_more_replies_than_the_socket_holds(line
     _, stream = line
     value = b"x" * 50_000
     await stream.send_all(b"SET k %b\r\n" % value + b"GET k\r\n" * 200)
-    await stream.send_eof()
+    await stream.under.send_eof()
     assert (await rest(stream)).count(value) == 200
 
 

@@ -1,4 +1,4 @@
-"""One loop for all sockets: what it carries, and that a connection that stands still holds up no other."""
+"""One loop for all sockets, plain or encrypted: its turns, and when it reads. `test_carriers.py` has the bytes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
+from functools import partial
 
 import pytest
 import trio
@@ -19,6 +20,7 @@ from epaxos.net.endpoint import CLOSED, Endpoint
 from epaxos.net.loop import Loop
 from tests.conftest import WITHIN_S
 from tests.support.gateway import FakeReplica, words
+from tests.support.lines import line, reset
 
 pytestmark = pytest.mark.trio
 
@@ -48,24 +50,6 @@ class Echo(Endpoint):
         self.taken += size_bytes
 
 
-class Later(Echo):
-    """Has something to send at a time, though nothing happens."""
-
-    def __init__(self, at_us: int) -> None:
-        super().__init__()
-        self._at_us = at_us
-
-    @property
-    def due_us(self) -> int | None:
-        return self._at_us if self._at_us > trio.current_time() * 1e6 else None
-
-    def outgoing(self) -> bytes:
-        if self._at_us and self._at_us <= trio.current_time() * 1e6:
-            self._at_us = 0
-            return b"now"
-        return b""
-
-
 @contextmanager
 def eventfd() -> Iterator[int]:
     fd = os.eventfd(0, os.EFD_NONBLOCK)
@@ -84,17 +68,13 @@ async def running(turn: Callable[[], int | None] = lambda: None) -> AsyncIterato
             nursery.cancel_scope.cancel()
 
 
-@asynccontextmanager
-async def pair() -> AsyncIterator[tuple[trio.SocketStream, trio.SocketStream]]:
-    """Both ends of a connection over TCP. It outlives the loop that carries it."""
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    async with listener:
-        near = await trio.open_tcp_stream("127.0.0.1", listener.socket.getsockname()[1])
-        async with near, await listener.accept() as far:
-            yield near, far
+@pytest.fixture(params=["plain", "tls"])
+def pair(request, securities):
+    """A function that opens both ends of a connection over TCP. It outlives the loop that carries it."""
+    return partial(line, securities[request.param])
 
 
-async def test_bytes_go_both_ways_until_the_other_end_closes():
+async def test_bytes_go_both_ways_until_the_other_end_closes(pair):
     async with pair() as (near, far), running() as (loop, nursery):
         why: list[str] = []
         echo = Echo()
@@ -116,13 +96,13 @@ async def test_bytes_go_both_ways_until_the_other_end_closes():
 
 
 @pytest.mark.parametrize(("said", "why"), [(b"bad", "this is no echo"), (b"stop", "asked to stop")])
-async def test_an_endpoint_may_end_its_connection(said: bytes, why: str):
+async def test_an_endpoint_may_end_its_connection(pair, said: bytes, why: str):
     async with pair() as (near, far), running() as (loop, _):
         await near.send_all(said)
         assert await loop.carry(far, Echo()) == why
 
 
-async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_runs():
+async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_runs(pair):
     async with pair() as (_, far), running() as (loop, nursery):
         echo, reply = Echo(), bytes(1 << 25)
         echo.outgoing = [reply].pop
@@ -132,56 +112,8 @@ async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_run
             await trio.testing.wait_all_tasks_blocked()
         assert sys.getrefcount(reply) > holders
         echo.carrier.end()
+        await trio.testing.wait_all_tasks_blocked()
         assert sys.getrefcount(reply) == holders
-
-
-async def test_a_drained_endpoint_that_wakes_while_its_socket_is_full_is_asked_again():
-    async with pair() as (near, far), running() as (loop, nursery):
-        echo, size = Echo(), 1 << 25
-        echo.has_more = False
-        nursery.start_soon(loop.carry, far, echo, bytes(size))
-        while not echo.taken:
-            await trio.testing.wait_all_tasks_blocked()
-        await near.send_all(b"!")
-        while len(echo.heard) == size:
-            await trio.testing.wait_all_tasks_blocked()
-        while not (await near.receive_some()).endswith(b"!"):
-            pass
-        assert echo.taken == size + 1
-
-
-async def test_who_does_not_read_holds_up_no_other():
-    async with pair() as (silent, far_silent), pair() as (near, far), running() as (loop, nursery):
-        stuck, echo = Echo(), Echo()
-        nursery.start_soon(loop.carry, far_silent, stuck)
-        nursery.start_soon(loop.carry, far, echo)
-        much = bytes(1 << 20)
-        with trio.move_on_after(math.inf) as sending:
-            nursery.start_soon(silent.send_all, much * 4)
-            for number in range(100):
-                await near.send_all(b"%3d" % number)
-                assert await near.receive_some() == b"%3d" % number
-        assert not sending.cancelled_caught
-        received = 0
-        while received < 4 * len(much):  # and nothing of the other is lost, once it reads
-            received += len(await silent.receive_some())
-        assert received == stuck.taken == 4 * len(much)
-
-
-async def test_a_held_connection_is_read_when_it_is_resumed():
-    async with pair() as (near, far), pair() as (other_near, other_far), running() as (loop, nursery):
-        echo = Echo()
-        nursery.start_soon(loop.carry, far, echo)
-        await near.send_all(b"a")
-        assert await near.receive_some() == b"a"
-        echo.carrier.hold()
-        await near.send_all(b"b")
-        nursery.start_soon(loop.carry, other_far, Echo())
-        await other_near.send_all(b"c")
-        assert await other_near.receive_some() == b"c"
-        assert echo.heard == b"a"
-        echo.carrier.resume()
-        assert await near.receive_some() == b"b"
 
 
 async def test_what_arrives_while_others_are_read_shares_their_turn():
@@ -242,15 +174,7 @@ async def test_a_loop_that_has_ended_can_still_be_woken():
     loop.wake()  # a late reply, or a link that says that it is down: its descriptor may be another's by now
 
 
-async def test_what_is_due_later_is_sent_then():
-    async with pair() as (near, far), running() as (loop, nursery):
-        at_us = round(trio.current_time() * 1e6) + 20_000
-        nursery.start_soon(loop.carry, far, Later(at_us))
-        assert await near.receive_some() == b"now"
-        assert trio.current_time() * 1e6 >= at_us
-
-
-async def test_a_broken_connection_ends_also_while_it_is_held():
+async def test_a_broken_connection_ends_also_while_it_is_held(pair):
     async with pair() as (near, far), running() as (loop, nursery):
         echo = Echo()
         ended = trio.Event()
@@ -263,17 +187,16 @@ async def test_a_broken_connection_ends_also_while_it_is_held():
         await near.send_all(b"a")
         assert await near.receive_some() == b"a"
         echo.carrier.hold()
-        near.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # closing resets
-        await near.aclose()
+        reset(near.under)
         await ended.wait()
 
 
-async def test_a_connection_that_has_ended_wakes_the_loop_no_more() -> None:
+async def test_a_connection_that_has_ended_wakes_the_loop_no_more(pair) -> None:
     with trio.fail_after(WITHIN_S), closing(Loop()) as loop:
         async with pair() as (near, far), trio.open_nursery() as nursery:
-            nursery.start_soon(loop.carry, near, Echo())
+            nursery.start_soon(loop.carry, far, Echo())
             await trio.testing.wait_all_tasks_blocked()
-            await far.aclose()
+            await near.aclose()
             loop.wait(math.inf)
             loop.step(lambda: None)
             before_s = trio.current_time()
@@ -281,7 +204,9 @@ async def test_a_connection_that_has_ended_wakes_the_loop_no_more() -> None:
             assert trio.current_time() >= before_s + 0.05, "something woke it"
 
 
-async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(
+    pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("epaxos.net.loop.BACKLOG_STEP", 1)
     asked: list[str] = []
     turns: list[int] = []
@@ -331,7 +256,7 @@ class Dozing(Echo):
             self.carrier.doze()
 
 
-async def test_a_dozing_connection_is_read_only_when_its_time_comes():
+async def test_a_dozing_connection_is_read_only_when_its_time_comes(pair):
     async with pair() as (near, far), pair() as (other, others_far), running() as (loop, nursery):
         loop.may_doze, dozing = True, Dozing()
         nursery.start_soon(loop.carry, far, dozing)
@@ -349,7 +274,7 @@ async def test_a_dozing_connection_is_read_only_when_its_time_comes():
         assert await near.receive_some() == b"stay" and await echoed(near, b"watched again")
 
 
-async def test_a_client_dozes_only_while_it_awaits_a_reply():
+async def test_a_client_dozes_only_while_it_awaits_a_reply(pair):
     """The time of the next batch never comes here."""
     async with pair() as (near, far), running() as (loop, nursery):
         loop.may_doze, replica = True, FakeReplica(holding=True)

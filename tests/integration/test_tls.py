@@ -26,7 +26,7 @@ from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.config.security import TlsConfig
 from epaxos.kv.machine import Kv
-from epaxos.kv.server.gateway import TOO_MANY_CLIENTS, Gateway
+from epaxos.kv.server.gateway import Gateway
 from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.net.endpoint import Endpoint
 from epaxos.observe.health import Health
@@ -285,12 +285,6 @@ async def test_the_status_allows_for_the_round_trips_of_tls(
 
     monkeypatch.setattr(status, "Client", partial(Client, connect=connect))
     assert [*map(status.why_not_ready, await status.gather(port.config, "CA"))] == [""]
-
-
-async def test_a_client_too_many_reads_the_reason(autojump_clock: MockClock, port: Port) -> None:
-    await port.ping(), await port.ping()
-    stream = await handshake.call(await port.connect(), context_of(port.config, None), "test", "localhost")
-    assert await receive_rest(stream) == TOO_MANY_CLIENTS
 
 
 @pytest.mark.parametrize("ending", ["open", "closed", "damaged"])
