@@ -7,6 +7,7 @@ replicas, and fails if something is wrong. They share one cluster, since each ha
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Final
@@ -16,20 +17,22 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
-from tests.packages.page import PAGE, WORKS, Program, page, programs, results
-from tests.packages.process import printed, python, stop_when_terminated
+from tests.packages.page import NODE, PAGE, WORKS, Program, page, programs, results
+from tests.packages.process import node, printed, python, stop_when_terminated
 
 PROGRAM_WITHIN_S: Final = 120.0
 """A program that waits for ever, as for a command that does not exist, has failed after this."""
 
 SITES: Final = ("CA", "VA", "IR")
+ALONE: Final = "bullmq"
+"""Its backlog holds the replicas for seconds, in which the locks and keys of other programs would expire."""
 
 
 async def run(program: Program, addresses: list[str]) -> tuple[int | None, str]:
     """Return the exit code of a program, or None if it did not end in time, and all that it printed."""
     with TemporaryFile() as output:
-        words = [str(program.path), *addresses]
-        async with python(program.environment, program.path.parent, words, output) as process:
+        start = node if program.environment == NODE else partial(python, program.environment)
+        async with start(program.path.parent, [str(program.path), *addresses], output) as process:
             code = None
             with trio.move_on_after(PROGRAM_WITHIN_S):
                 code = await process.wait()
@@ -57,7 +60,11 @@ async def run_all(chosen: list[Program]) -> dict[str, str]:
             addresses = [f"redis://127.0.0.1:{cluster.port(name)}" for name in SITES[:2]]
             async with trio.open_nursery() as nursery:
                 for program in chosen:
-                    nursery.start_soon(one, program, addresses)
+                    if program.package != ALONE:
+                        nursery.start_soon(one, program, addresses)
+            for program in chosen:
+                if program.package == ALONE:
+                    await one(program, addresses)
             cluster.check()
     return found
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,9 +14,10 @@ PAGE: Final = _ROOT / "docs" / "reference" / "packages.md"
 
 WORKS: Final = "works"
 """The result of a program that ended well. That of any other one is the last line it printed."""
+NODE: Final = "node"
 
 _HEAD: Final = """\
-# Python packages that work
+# Packages that work
 
 <!-- Written by `make test-packages ARGS=--write` from a run; a test holds it to the programs. Edit these instead. -->
 
@@ -30,11 +31,15 @@ replicas at different sites. All of them run against three replicas in the relea
 _TAIL: Final = """
 ## Settings
 
-- Keep programs apart by a prefix of their keys, as by `global_keyprefix` of celery and kombu. There is only database 0.
+- There is only database 0. Keep programs apart by [a prefix and a user](../how-to/move-from-redis.md#merge-databases)
+  each. celery and kombu call the prefix `global_keyprefix`.
+- The store evicts nothing, so [a cache](../how-to/move-from-redis.md) is better left on Redis.
 - Let a supervisor restart the workers of celery. They retry only errors of the connection, and exit on `NOQUORUM`.
 - Give a Redlock the address of one replica. All replicas have the same keys, so a second one would refuse the lock.
-- dramatiq, and `RedisChannelLayer` of channels-redis, run a script for each message that [conflicts with all other
+- BullMQ, dramatiq, and `RedisChannelLayer` of channels-redis run scripts for each message that [conflict with all other
   commands](scripts.md#what-a-script-touches). `RedisPubSubChannelLayer` runs none.
+- Let BullMQ remove finished jobs as it goes, with `removeOnComplete`. The removal of a backlog [holds every
+  replica](scripts.md#limits).
 - A package may [retry a command](../how-to/use-any-redis-client.md#a-lost-reply) when a reply is lost.
 """
 
@@ -47,15 +52,15 @@ class Program(NamedTuple):
     does: str
     version: str
     environment: str
-    """The name of the file of requirements that has the package."""
+    """The name of the file of requirements that has the package, or `NODE`."""
 
 
 def programs() -> list[Program]:
     """Return all programs in the order of the page. Raises KeyError if no requirements have the package of one."""
     pinned = _pinned()
     found = []
-    for path in sorted(_HERE.glob("programs/*.py")):
-        about = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8"))) or ""
+    for path in sorted(_HERE.glob("programs/*.*")):
+        about = path.read_text(encoding="utf-8").partition("\n")[0].strip('"/ ')
         package, _, does = about.partition(": ")
         found.append(Program(path, package, does.rstrip("."), *pinned[package]))
     return found
@@ -63,7 +68,8 @@ def programs() -> list[Program]:
 
 def _pinned() -> dict[str, tuple[str, str]]:
     """Return package -> (version, environment). Of several environments, the last one counts."""
-    pinned = {}
+    of_node = json.loads((_HERE / NODE / "package.json").read_text(encoding="utf-8"))["dependencies"]
+    pinned = {name: (version, NODE) for name, version in of_node.items()}
     for file in sorted(_HERE.glob("requirements/*.txt")):
         for line in file.read_text(encoding="utf-8").splitlines():
             name, _, version = line.partition("==")

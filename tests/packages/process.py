@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -15,27 +15,39 @@ import trio
 
 ENVIRONMENTS: Final = Path(sys.prefix) / "packages"
 """Where `make test-packages` installs the packages."""
+NODE_MODULES: Final = ENVIRONMENTS / "node" / "node_modules"
 
 
-@asynccontextmanager
-async def python(
+def python(
     environment: str,
     folder: Path,
     words: Sequence[str],
     output: IO[bytes],
     variables: Mapping[str, str] | None = None,
-) -> AsyncIterator[trio.Process]:
+) -> AbstractAsyncContextManager[trio.Process]:
     """Run Python with these words in a folder until the block ends. Its standard input is a pipe.
 
     Raises FileNotFoundError if the environment was never installed.
     """
     interpreter = ENVIRONMENTS / environment / "bin" / "python"
-    if not interpreter.exists():
-        raise FileNotFoundError(f"{interpreter} does not exist: `make test-packages` installs it")
+    return _running(interpreter, [str(interpreter), *words], folder, output, variables or {})
+
+
+def node(folder: Path, words: Sequence[str], output: IO[bytes]) -> AbstractAsyncContextManager[trio.Process]:
+    """As `python`, with node and the packages of `node/package.json`."""
+    return _running(NODE_MODULES, ["node", *words], folder, output, {"NODE_PATH": str(NODE_MODULES)})
+
+
+@asynccontextmanager
+async def _running(
+    needed: Path, command: Sequence[str], folder: Path, output: IO[bytes], variables: Mapping[str, str]
+) -> AsyncIterator[trio.Process]:
+    if not await trio.Path(needed).exists():
+        raise FileNotFoundError(f"{needed} does not exist: `make test-packages` installs it")
     process = await trio.lowlevel.open_process(
-        [str(interpreter), *words],
+        command,
         cwd=folder,
-        env={**os.environ, **(variables or {})},
+        env={**os.environ, **variables},
         stdin=subprocess.PIPE,
         stdout=output,
         stderr=output,

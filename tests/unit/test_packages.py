@@ -1,4 +1,4 @@
-"""The page about Python packages shows the programs that `make test-packages` runs."""
+"""The page about packages shows the programs that `make test-packages` runs."""
 
 from __future__ import annotations
 
