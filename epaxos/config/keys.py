@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from epaxos.config.limits import explain_limits
+from epaxos.config.limits import SHARED_LIMITS, explain_limits
 from epaxos.config.reload import RELOADED_LIMITS
 from epaxos.config.security import PREFIXES_MAX
 from epaxos.protocols.registry import PROTOCOLS
@@ -186,7 +186,9 @@ def key_docs() -> tuple[KeyDoc, ...]:
             f"limits.{doc.name}",
             f"{doc.range.low} to {doc.range.high} {doc.range.unit}",
             str(doc.default),
-            doc.bounds + "; SIGHUP reloads it" * (doc.name in RELOADED_LIMITS),
+            doc.bounds
+            + "; it must be equal at all replicas" * (doc.name in SHARED_LIMITS)
+            + "; SIGHUP reloads it" * (doc.name in RELOADED_LIMITS),
             doc.too_small,
             doc.too_large,
             doc.advanced,

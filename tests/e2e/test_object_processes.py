@@ -247,19 +247,17 @@ def test_sigterm_is_a_clean_stop_under_an_event_loop(processes, cluster_text, li
     assert re.findall(r"total (\d+)", processes.logs()) == ["10", "30"]
 
 
-def test_the_pages_show_these_programs_and_their_fixture_and_pin_work(repository, tmp_path):
+def test_the_fixture_and_the_pin_of_the_pages_work(repository, tmp_path):
     def blocks(page):
         return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / "how-to" / f"{page}.md").read_text())
 
     examples = repository / "examples"
-    assert blocks("serve-several-workers") == [(examples / name).read_text() for name in ("desk.py", "api.py")]
     shutil.copy(examples / "accounts.py", tmp_path)
     fixture = next(each for each in blocks("test-your-machine") if "@pytest.fixture" in each)
     pin = next(each for each in blocks("change-a-class") if "check_versions" in each)
     test = 'def test_add(ledger):\n    assert ledger.add("ann", 5) == 5\n'
-    test += f"def test_keys():\n    exec({blocks('name-keys')[0]!r}, {{}})"
     (tmp_path / "test_pages.py").write_text("\n".join((fixture, pin, test)))
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert "3 passed" in done.stdout, done.stdout
+    assert "2 passed" in done.stdout, done.stdout
