@@ -1,11 +1,15 @@
 """Crash recovery: moves the write batches that only the WAL holds into the LMDB table.
 
-`incarnations.py`, `correction.py` and `lmdb.py` call `recover` before they write to the table. The recovered records
-and the new WAL position are committed in one transaction, so a crash during recovery only repeats it.
+`incarnations.py`, `correction.py` and `lmdb.py` call `recover` before they write to the table. The records move in
+several transactions, since they may not fit the memory. Only the last one has the new WAL position, so a crash during
+recovery repeats all of it.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -13,10 +17,48 @@ import lmdb
 
 from epaxos.storage.records import commit, frame, unframe
 from epaxos.storage.stages import POSITION
-from epaxos.storage.wal import Position, Records, check_not_cut, unapplied
+from epaxos.storage.syncs import NO_SPACE, SyncFailed
+from epaxos.storage.wal import Position, Record, Records, check_not_cut, unapplied
 
 LOG_FILE: Final = "log"
 """The name of the WAL's file, in the same directory as the files of LMDB."""
+GROUP_BYTES: Final = 1 << 23
+"""The records that one transaction takes. LMDB holds them in memory until it commits."""
+_RECORD_BYTES: Final = 200
+"""The memory of a record beside its key and its value."""
+
+
+class _Log:
+    """The `Content` of the WAL's file. A mapping would turn an unreadable sector into SIGBUS, without a message."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._size_bytes = os.fstat(fd).st_size
+
+    def __len__(self) -> int:
+        return self._size_bytes
+
+    def __getitem__(self, part: slice) -> bytes:
+        data = b""
+        while (at := part.start + len(data)) < part.stop:  # a read stops short before a bad sector, and the next fails
+            if not (more := os.pread(self._fd, part.stop - at, at)):
+                raise OSError("the write-ahead log has shrunk while it was read")
+            data += more
+        return data
+
+
+@contextmanager
+def _reading(path: Path, framed: bytes | None, counted: int) -> Iterator[tuple[Iterator[Record], int]]:
+    """Give a block what `missing` returns, with the records still in the file."""
+    position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
+    if not position.incarnation_id:
+        yield iter(()), position.applied
+        return
+    file = path / LOG_FILE
+    with open(file if file.exists() else os.devnull, "rb", buffering=0) as opened:
+        data = _Log(opened.fileno())
+        check_not_cut(file, data, position)
+        yield unapplied(file, data, position)
 
 
 def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, int]:
@@ -25,13 +67,8 @@ def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, in
     `framed` is the record `POSITION` as the table stores it. A table without that record has no WAL, and its sequence
     numbers begin at `counted`, the number of LMDB transactions. Raises StorageError if the WAL is damaged.
     """
-    position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
-    if not position.incarnation_id:
-        return {}, position.applied
-    file = path / LOG_FILE
-    data = file.read_bytes() if file.exists() else b""
-    check_not_cut(file, data, position)
-    return unapplied(file, data, position)
+    with _reading(path, framed, counted) as (records, newest):
+        return dict(records), newest
 
 
 def recover(path: Path, env: lmdb.Environment) -> int:
@@ -41,11 +78,35 @@ def recover(path: Path, env: lmdb.Environment) -> int:
     """
     with env.begin() as transaction:
         framed = transaction.get(POSITION)
-    records, newest = missing(path, framed, env.info()["last_txnid"])
+    group: Records = {}
+    size_bytes = 0
+    with _reading(path, framed, env.info()["last_txnid"]) as (records, newest):
+        for key, value in records:
+            if size_bytes >= GROUP_BYTES:
+                _sync(path / LOG_FILE)
+                commit_all(env, group)
+                group, size_bytes = {}, 0
+            group[key] = value
+            size_bytes += _RECORD_BYTES + len(key) + len(value or b"")
     sealed = Position(0, newest).encode()
     if framed not in (None, frame(POSITION, sealed)):
-        commit_all(env, {**records, POSITION: sealed})
+        commit_all(env, {**group, POSITION: sealed})
     return newest
+
+
+def _sync(file: Path) -> None:
+    """Make the WAL durable. Raises OSError and SyncFailed.
+
+    After a kill, its last batches may be in the page cache alone. If a power cut took one of them between two
+    transactions of the recovery, the table would keep half of it for good.
+    """
+    with file.open("rb") as log:
+        try:
+            os.fdatasync(log.fileno())
+        except OSError as error:
+            if error.errno in NO_SPACE:
+                raise
+            raise SyncFailed(f"{file}: cannot be synced: {error}") from error
 
 
 def commit_all(env: lmdb.Environment, records: Records) -> None:

@@ -172,7 +172,7 @@ class MemoryDisk(Store):
     def _recover(self) -> None:
         """Apply the WAL to the table, and begin a new incarnation."""
         missing, newest = unapplied("the log", self._log, Position.decode(self._table[POSITION]), PAGE_BYTES)
-        self._put(missing)
+        self._put(dict(missing))
         self._begin(newest)
 
     def _tear(self, placed: Placed, number: int) -> None:

@@ -1,7 +1,7 @@
 """The format of the write-ahead log (WAL), a ring of pages, and the rules for reading it after a crash.
 
 `stages.py` places write batches with `Wal`. `crash_recovery.py` and the simulator's disk read them back with
-`unapplied`. This module does no I/O.
+`unapplied`, a record at a time: the file may be larger than the memory. This module does no I/O.
 
 Every batch begins on a page of its own, so a write never touches a page of another batch that is still needed. A batch
 is::
@@ -35,7 +35,7 @@ import copy
 import struct
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.accel import choose, quick
 from epaxos.checksum import crc32
@@ -67,10 +67,13 @@ LARGE_BYTES: Final = 1 << 15
 
 Records = dict[bytes, bytes | None]
 """A map from keys to their new values. None deletes the key."""
+Record = tuple[bytes, bytes | None]
+"""One item of `Records`."""
 
 _HEAD: Final = struct.Struct("<IIQQQ")
 _ENTRY: Final = struct.Struct("<HI")
 _CRC_BYTES: Final = 4
+_PIECE_BYTES: Final = 1 << 20
 _DELETED: Final = (1 << 32) - 1
 
 
@@ -222,20 +225,39 @@ encode_write_batch = choose("records", "encode_write_batch", py_encode_write_bat
 # ------------------------------------------------------------------------------------------------------ after a crash
 
 
+class Content(Interface):
+    """The bytes of a WAL, which need not be in memory."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> bytes | bytearray: ...
+
+
 class Found(NamedTuple):
-    """A copy of a write batch that was read from the WAL with a valid checksum."""
+    """A copy of a write batch that has a valid checksum."""
 
     sequence: int
     synced: int
-    records: Records
     offset: int
     end: int
 
+    def records(self, data: Content) -> Iterator[Record]:
+        """Read its records from the WAL, in order."""
+        at = self.offset + _HEAD.size
+        while at + _ENTRY.size <= self.end:
+            key_bytes, value_bytes = _ENTRY.unpack(data[at : at + _ENTRY.size])
+            if not key_bytes:
+                return
+            value_at = at + _ENTRY.size + key_bytes
+            key = bytes(data[at + _ENTRY.size : value_at])
+            at = value_at if value_bytes == _DELETED else value_at + value_bytes
+            yield key, None if value_bytes == _DELETED else bytes(data[value_at:at])
+
 
 def unapplied(
-    path: object, data: bytes | bytearray, position: Position, page_bytes: int = PAGE_BYTES
-) -> tuple[Records, int]:
-    """Return the records that the WAL `data` has and the table lacks, and the newest recovered sequence number.
+    path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES
+) -> tuple[Iterator[Record], int]:
+    """Return the records that the WAL `data` has and the table lacks, oldest first, and the newest sequence number.
 
     Raises StorageError if this WAL does not belong to the table, or lacks a write batch that was durable. `path` only
     names the WAL in that error.
@@ -246,20 +268,19 @@ def unapplied(
             f"{path}: this is not the write-ahead log of the records beside it: it is missing, an older copy, or that "
             f"of another replica. Restore the one that was there when the replica stopped; without it, {LOST}"
         )
-    records: Records = {}
     newest = position.applied
     while newest + 1 in found:
         newest += 1
-        records.update(found[newest].records)
     if newest < max(batch.synced for batch in found.values()):
         raise StorageError(
             f"{path}: write batch {newest + 1} was on this disk and is damaged, or gone. Acknowledged writes may be "
             f"lost with it, so {LOST}. Do not copy another replica's directory over it"
         )
-    return records, newest
+    lacking = (found[sequence] for sequence in range(position.applied + 1, newest + 1))
+    return (record for batch in lacking for record in batch.records(data)), newest
 
 
-def check_not_cut(path: object, data: bytes | bytearray, position: Position, page_bytes: int = PAGE_BYTES) -> None:
+def check_not_cut(path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES) -> None:
     """Raise StorageError if the WAL `data` is shorter than it was when one of its write batches became durable.
 
     A power cut may leave any size that is not below that. Up to 0.4.0 a WAL has single copies, and may end anywhere.
@@ -278,29 +299,21 @@ def check_not_cut(path: object, data: bytes | bytearray, position: Position, pag
         )
 
 
-def write_batches(data: bytes | bytearray, incarnation_id: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
+def write_batches(data: Content, incarnation_id: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:
     """Yield the intact copies of the write batches of the incarnation `incarnation_id`, in the order of the file."""
-    view = memoryview(data)
     at = 0
-    while at + _HEAD.size <= len(view):
-        crc, pages, its_id, sequence, synced = _HEAD.unpack_from(view, at)
+    while at + _HEAD.size <= len(data):
+        crc, pages, its_id, sequence, synced = _HEAD.unpack(data[at : at + _HEAD.size])
         end = at + pages * page_bytes
-        if its_id == incarnation_id and at < end <= len(view) and crc32(view[at + _CRC_BYTES : end]) == crc:
-            yield Found(sequence, synced, _decode(view[at + _HEAD.size : end]), at, end)
+        if its_id == incarnation_id and at < end <= len(data) and _checksum(data, at + _CRC_BYTES, end) == crc:
+            yield Found(sequence, synced, at, end)
             at = end
         else:
             at += page_bytes
 
 
-def _decode(view: memoryview) -> Records:
-    records: Records = {}
-    at = 0
-    while at + _ENTRY.size <= len(view):
-        key_bytes, value_bytes = _ENTRY.unpack_from(view, at)
-        if not key_bytes:
-            break
-        value_at = at + _ENTRY.size + key_bytes
-        key = bytes(view[at + _ENTRY.size : value_at])
-        at = value_at if value_bytes == _DELETED else value_at + value_bytes
-        records[key] = None if value_bytes == _DELETED else bytes(view[value_at:at])
-    return records
+def _checksum(data: Content, first: int, end: int) -> int:
+    crc = 0
+    for at in range(first, end, _PIECE_BYTES):
+        crc = crc32(data[at : min(at + _PIECE_BYTES, end)], crc)
+    return crc

@@ -26,7 +26,7 @@ import pytest
 import trio
 
 from epaxos.errors import StorageError
-from epaxos.storage import lmdb, syncer, wal_file, wal_store
+from epaxos.storage import crash_recovery, lmdb, syncer, wal_file, wal_store
 from epaxos.storage.identity import Owner, PeerRecord
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords, WalStore
@@ -383,6 +383,7 @@ def conditions() -> Pairs:
 
 def main(root: Path, seed: int, times: int) -> None:
     lmdb.RETRY_S = 0.001
+    crash_recovery.GROUP_BYTES = 1 << 14  # so that a recovery takes several transactions
     pairs, sweep = conditions(), Sweep(root, seed)
 
     def fail(error: BaseException | None) -> None:

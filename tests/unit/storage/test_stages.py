@@ -68,7 +68,8 @@ def test_both_versions_encode_a_write_batch_alike_and_copy_no_large_value(sizes:
     parts = encode_write_batch(written, pages * PAGE, pages, 7, 3, 2)
     assert b"".join(parts) == b"".join(py_encode_write_batch(written, pages * PAGE, pages, 7, 3, 2))
     (found,) = write_batches(b"".join(parts), 7, PAGE)
-    assert found == (3, 2, dict(puts) | dict.fromkeys(written.drops), 0, pages * PAGE)
+    assert found == (3, 2, 0, pages * PAGE)
+    assert dict(found.records(b"".join(parts))) == dict(puts) | dict.fromkeys(written.drops)
     assert {id(value) for _, value in puts if len(value) >= LARGE_BYTES} <= set(map(id, parts))
 
 
@@ -149,7 +150,10 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_write_batches_before_it(behind: 
         if expected:
             records, newest = unapplied("log", torn, Position(3, 1), PAGE)
             assert newest == expected
-            assert records == {b"gone": None} | {b"k%d" % n: bytes(PAGE) for n in range(2, newest + 1)} or newest == 1
+            assert (
+                dict(records) == {b"gone": None} | {b"k%d" % n: bytes(PAGE) for n in range(2, newest + 1)}
+                or newest == 1
+            )
         else:
             with pytest.raises(StorageError, match="not the write-ahead log"):
                 unapplied("log", torn, Position(3, 1), PAGE)

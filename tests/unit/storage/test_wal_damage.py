@@ -44,7 +44,7 @@ class Crashed:
         wal.check_not_cut("log", data, position, PAGE)
         records, newest = wal.unapplied("log", data, position, PAGE)
         assert newest >= self.durable
-        assert table | records == self.states[newest]
+        assert table | dict(records) == self.states[newest]
 
 
 def crashed(rng: random.Random) -> Crashed:
