@@ -235,6 +235,18 @@ _ROWS: Final = (
         ("epaxos.engine.runner", "            if applier.unviewed is not None:\n", "            if False:\n"),
     ),
     (
+        "a-first-snapshot-for-a-database",
+        "the-log-for-a-database",
+        "a new learner replays the log, and lacks the rows that the databases had before it",
+        ("epaxos.engine.learner.serve", "and self._checkpoints.lacks_first_snapshot:", "and False:"),
+    ),
+    (
+        "no-first-snapshot-without-a-voter",
+        "a-voter-waits-for-a-snapshot",
+        "a new voter waits for a first snapshot, whose checkpoint waits for its vote",
+        ("epaxos.engine.learner.serve", "peer not in self._peers.lanes and ", ""),
+    ),
+    (
         "m08c-half-a-pull",
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",

@@ -144,7 +144,8 @@ class PullServer:
         if epoch is None or (not pull.executed and self._checkpoints.agreed() is not None):
             self._refuse(peer, pull)
             return
-        if not pull.executed and self._checkpoints.lacks_first_snapshot:
+        # A requester that is a voter already must not wait for a checkpoint, which may need its vote.
+        if not pull.executed and peer not in self._peers.lanes and self._checkpoints.lacks_first_snapshot:
             self._checkpoints.want_agreed()
             return  # the learner asks again
         try:
