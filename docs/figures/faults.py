@@ -1,4 +1,4 @@
-"""The published tables of faults and of failover, from their raw results."""
+"""The published table of faults, from its raw result."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Final
 
 from epaxos.bench.harness.tuning import TUNING_WORDS
 from epaxos.bench.harness.virtual_clients import LEAVE_US
-from epaxos.bench.report.failover import cautions, over_seeds
 from epaxos.bench.report.faults import by_role, counts
 from epaxos.bench.report.findings import Table
 from epaxos.bench.report.plain import Result
@@ -34,18 +33,6 @@ def faults(result: Result) -> Iterator[str | Table]:
         f" nearest other replica after {LEAVE_US / 1e6:g} s without a reply. Tuned means `{TUNING_WORDS}`."
         f" {counts(runs)}"
     )
-
-
-def failover(result: Result) -> Iterator[str | Table]:
-    """Yield the table of `bench failover`, and how to read it."""
-    load = result["load"]
-    yield over_seeds(result)
-    yield (
-        f"Milliseconds at the worst surviving site, {_seeds(load.get('seeds', 1))}. A gap is"
-        f" a time without an answer on other keys. Each site sends {load['rate_per_s']:g} commands/s. The dead site's"
-        " own clients do not fail over here. Failed commands are summed over the seeds."
-    )
-    yield from (f"In a run of {text.rpartition(':')[0]}." for text in dict.fromkeys(cautions(result)))
 
 
 def _seeds(count: int) -> str:

@@ -12,11 +12,8 @@ from epaxos.bench.report.findings import (
     FIGURES,
     Findings,
     Table,
-    busiest,
     doubts,
     failures,
-    flaws,
-    saturation,
     verdict,
     with_interval,
 )
@@ -79,21 +76,6 @@ def duels(result: Result) -> Pieces:
     if result["load"].get("local_reads"):
         shares = (f"{percent(cell['local_share'])} under {name_of(cell['protocol'])}" for cell in found.cells)
         yield f"Answered locally: {', '.join(shares)}."
-
-
-def offered_load(result: Result) -> Pieces:
-    """Yield a row for each load and system, with what limits it."""
-    found = Findings(result)
-
-    def figures(cell: Result) -> list[str]:
-        if flaws(cell):
-            return ["overloaded", *[ABSENT] * 4]
-        latencies = (with_interval(cell["kinds"]["writes"], name) for name in FIGURES)
-        return [*latencies, percent(cell["busy_share"]) + " !" * bool(saturation(cell)), *busiest(cell)]
-
-    rows = [[f"{cell['offered_per_s']:,.0f}", name_of(cell["protocol"]), *figures(cell)] for cell in found.cells]
-    yield Table(["commands/s", "", *FIGURES, "CPUs busy", "busiest replica: µs", "bytes"], rows, 2)
-    yield " ".join([f"{found.cells[0]['about']}.", _offered(found), *result["notes"]])
 
 
 def lossy(results: Sequence[Result]) -> tuple[Table, str]:

@@ -68,7 +68,7 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
     yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
     yield "Writes at the leader's site", "five-protocols-and-etcd", _at_the_leader(results["leaders"])
-    yield "All writes on one key", "conflicts-and-ycsb", _duel(results["conflicts"], "writes")
+    yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
     yield "One key, three regions", "hot-keys", _hot(results["hot"], "gryff5:3", "hot")
     yield "One key, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "hot")
     yield "Thirteen voters", "thirteen-sites", _duel(results["thirteen"], "writes")

@@ -45,9 +45,9 @@ def test_the_seeds_of_a_failover_share_a_row_and_a_tuned_protocol_has_its_own():
         gaps = [[gap | {"wait_us": 1_000 * ms, "unanswered": 0} for gap in found] for found in raft["gaps"]]
         return raft | {"gaps": gaps, "own_unanswered": [1, 2]} | more
 
-    assert [row[-1] for row in next(published.failover(result)).rows] == ["–"] * 4, "a released file lacks the count"
+    assert [row[-1] for row in failover.over_seeds(result).rows] == ["–"] * 4, "a released file lacks the count"
     result["timelines"] = [waited(100), waited(700), waited(200), waited(50, is_tuned=True)]
-    rows = next(published.failover(result)).rows[2:]
+    rows = failover.over_seeds(result).rows[2:]
     assert [(*row[1:3], row[-1]) for row in rows] == [("raft", "200 (700)", "6"), ("raft-tuned", "50", "2")]
     waits = {(key.label, ms) for key, ms in failover.metrics(result) if key.figure == "other wait, ms"}
     assert waits == {("raft", 200), ("raft-tuned", 50)}
