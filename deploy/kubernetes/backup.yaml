@@ -47,7 +47,7 @@ spec:
                   epaxos backup "`date -u +%Y%m%dT%H%M%SZ`.backup" --config /etc/epaxos/cluster.toml
                   ls -r *Z.backup | sed "1,${KEEP}d" | xargs -r rm
                   rm -f .*Z.backup.*.partial
-              # With users, add EPAXOS_USER and EPAXOS_PASSWORD of an admin.
+              # It logs in with the `password` of cluster.toml.
               env:
                 - {name: KEEP, value: "7"}
               resources:
@@ -68,6 +68,7 @@ spec:
                 defaultMode: 0440
                 sources:
                   - configMap: {name: epaxos}
+                  - secret: {name: epaxos-passwords}
                   - secret:
                       name: epaxos-certs
                       items:

@@ -1,4 +1,4 @@
-# Three replicas in three zones. docs/how-to/deploy.md creates the ConfigMap and the Secret.
+# Three replicas in three zones. docs/how-to/deploy.md creates the ConfigMap and the Secrets.
 apiVersion: v1
 kind: Service
 metadata:
@@ -121,6 +121,8 @@ spec:
                     - {key: replica-epaxos-1.key, path: certs/replica-epaxos-1.key}
                     - {key: replica-epaxos-2.crt, path: certs/replica-epaxos-2.crt}
                     - {key: replica-epaxos-2.key, path: certs/replica-epaxos-2.key}
+              # Each key becomes a file beside cluster.toml, so a further password needs no restart: send SIGHUP.
+              - secret: {name: epaxos-passwords}
   volumeClaimTemplates:
     - metadata:
         name: data

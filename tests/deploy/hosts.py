@@ -48,6 +48,12 @@ def needs(program: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(shutil.which(program) is None, reason=f"{program} is not installed")
 
 
+def recipe(heading: str) -> list[str]:
+    """Return the lines of the first shell block under a heading of deploy.md."""
+    section = (DEPLOY.parent / "docs" / "how-to" / "deploy.md").read_text().partition(f"\n## {heading}\n")[2]
+    return section.partition("```sh\n")[2].partition("```")[0].splitlines()
+
+
 def until(condition: Callable[[], object]) -> None:
     """Poll another program, which may not listen yet."""
     deadline_s = time.monotonic() + WITHIN_S

@@ -5,14 +5,23 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.deploy.hosts import DEPLOY, IN_NAMESPACES, KUBERNETES, OUTSIDE, open_hosts, until
+from tests.deploy.hosts import BACKUP, DEPLOY, IN_NAMESPACES, KUBERNETES, OUTSIDE, open_hosts, recipe, until
 
 pytestmark = IN_NAMESPACES
 
 (SET,) = (each for each in KUBERNETES if each["kind"] == "StatefulSet")
 POD = SET["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
+RECIPE = recipe("Kubernetes")
 HOSTS = [f"{SET['metadata']['name']}-{at}.{SET['spec']['serviceName']}" for at in range(SET["spec"]["replicas"])]
+STRANGER = f"rediss://{HOSTS[0]}?ssl_ca_certs=certs/ca.crt"
+
+
+def test_the_recipe_creates_the_secrets_that_the_pods_mount() -> None:
+    created = {line.split()[4] for line in RECIPE if line.startswith("kubectl create secret")}
+    for pod in (POD, BACKUP[-1]["spec"]["jobTemplate"]["spec"]["template"]["spec"]):
+        (config,) = (each["projected"]["sources"] for each in pod["volumes"] if "projected" in each)
+        assert {each["secret"]["name"] for each in config if "secret" in each} == created
 
 
 def test_a_pod_is_ready_only_as_a_voter_with_a_quorum(tmp_path: Path) -> None:
@@ -27,7 +36,8 @@ def test_a_pod_is_ready_only_as_a_voter_with_a_quorum(tmp_path: Path) -> None:
 
     shutil.copy(DEPLOY / "kubernetes" / "cluster.toml", tmp_path)
     with open_hosts(tmp_path, *HOSTS) as hosts:
-        hosts.run(OUTSIDE, "sh", "-ec", "epaxos certs new --host epaxos; mv certs secret; mkdir certs")
+        hosts.run(OUTSIDE, "sh", "-ec", "\n".join(line for line in RECIPE if not line.startswith(("cd ", "kubectl "))))
+        hosts.run(OUTSIDE, "sh", "-ec", "mv certs secret; mkdir certs")
         for item in POD["volumes"][0]["projected"]["sources"][1]["secret"]["items"]:
             (tmp_path / item["path"]).symlink_to(tmp_path / "secret" / item["key"])
             (tmp_path / item["path"]).chmod(POD["volumes"][0]["projected"]["defaultMode"])
@@ -42,6 +52,7 @@ def test_a_pod_is_ready_only_as_a_voter_with_a_quorum(tmp_path: Path) -> None:
         until(lambda: all(probe(host, "readiness")[0] == 200 for host in HOSTS))
         hosts.run(first, "epaxos", "status", "--wait", "600")
         assert hosts.run(first, "epaxos", "health") == "healthy: 3 of 3 ready, 1 voter may fail\n"
+        assert "NOAUTH" in hosts.run(first, "sh", "-c", f"! epaxos get k --endpoint '{STRANGER}' 2>&1")
         process.terminate()
         assert process.wait() == 0
 
