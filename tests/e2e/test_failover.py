@@ -23,11 +23,11 @@ import trio
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster
 from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.harness.wan import open_wan
-from epaxos.config.writing import replica_tables, rewritten
 from tests.compat.releases import release
 from tests.conftest import WITHIN_S
 from tests.packages.process import ENVIRONMENTS
 from tests.support.processes import GRYFF5, NAMES, NODE, needs_node
+from tests.support.sentinels import SentinelCluster
 
 PACKAGES: Final = ENVIRONMENTS / "redis-7" / "bin" / "python"
 pytestmark = [
@@ -102,28 +102,21 @@ main()
 """`epaxos`, with a disk that hangs while the file NAME.hangs exists."""
 
 
-class Sentinels(LocalCluster):
-    """Replicas with `sentinel = true`. `edit` changes their file."""
+class Sentinels(SentinelCluster):
+    """`edit` changes the file of the replicas."""
 
     edit: Callable[[str], str] = str
     old = ""
     """The name of the replica that runs 0.4.0."""
 
     async def _config_text(self, site: str | None = None) -> str:
-        return self.edit("sentinel = true\n" + await super()._config_text(site))
-
-    def _hidden(self, name: str) -> Path:
-        """Only the peers go over the emulated links."""
-        path = super()._hidden(name)
-        direct = {"client": f"127.0.0.1:{self.port(name)}"}
-        path.write_text(rewritten(path, [row | direct if row["name"] == name else row for row in replica_tables(path)]))
-        return path
+        return self.edit(await super()._config_text(site))
 
     async def launch(self, name: str, *options: str) -> None:
         spec = self.spec
         if name == self.old:
             folder = release("0.4.0").unpack(spec.directory / "old")
-            (folder / "cluster.toml").write_text(await super()._config_text())
+            (folder / "cluster.toml").write_text(await LocalCluster._config_text(self))
             program = ("env", f"PYTHONPATH={folder}", sys.executable, "-P", "-m", "epaxos")
             self.spec = replace(spec, directory=folder, program=program)
         await super().launch(name, *options)

@@ -1,7 +1,8 @@
 """Run the programs of popular packages in `programs/`, as their users write them, against three replicas.
 
 `make test-packages` does so. The packages have environments of their own. Each program gets the addresses of two
-replicas, and fails if something is wrong. They share one cluster, since each has keys of its own.
+replicas, and fails if something is wrong. They share one cluster, since each has keys of its own. The programs
+`failover_*` get the addresses of three Sentinels instead, the first of which is cut off from its peers.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from tests.conftest import WITHIN_S
-from tests.packages.page import NODE, PAGE, WORKS, Program, page, programs, results
-from tests.packages.process import node, printed, python, stop_when_terminated
+from tests.packages.page import NODE, PAGE, RUBY, WORKS, Program, page, programs, results
+from tests.packages.process import node, printed, python, ruby, stop_when_terminated
+from tests.support.sentinels import one_cut_off
 
 PROGRAM_WITHIN_S: Final = 120.0
 """A program that waits for ever, as for a command that does not exist, has failed after this."""
@@ -31,7 +33,7 @@ ALONE: Final = "bullmq"
 async def run(program: Program, addresses: list[str]) -> tuple[int | None, str]:
     """Return the exit code of a program, or None if it did not end in time, and all that it printed."""
     with TemporaryFile() as output:
-        start = node if program.environment == NODE else partial(python, program.environment)
+        start = {NODE: node, RUBY: ruby}.get(program.environment, partial(python, program.environment))
         async with start(program.path.parent, [str(program.path), *addresses], output) as process:
             code = None
             with trio.move_on_after(PROGRAM_WITHIN_S):
@@ -54,6 +56,13 @@ async def run_all(chosen: list[Program]) -> dict[str, str]:
         click.echo(f"{program.package} {program.version}: {result}")
         found[program.package] = result
 
+    failing_over = [each for each in chosen if each.path.name.startswith("failover_")]
+    chosen = [each for each in chosen if each not in failing_over]
+    if failing_over:
+        with TemporaryDirectory(prefix="epaxos-sentinels-") as directory:
+            async with one_cut_off(Path(directory)) as addresses:
+                for program in failing_over:
+                    await one(program, addresses)
     with TemporaryDirectory(prefix="epaxos-packages-") as directory:
         async with local_cluster(ClusterSpec(names=SITES, directory=Path(directory))) as cluster:
             await cluster.wait_ready(within_s=WITHIN_S)

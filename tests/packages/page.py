@@ -15,6 +15,9 @@ PAGE: Final = _ROOT / "docs" / "reference" / "packages.md"
 WORKS: Final = "works"
 """The result of a program that ended well. That of any other one is the last line it printed."""
 NODE: Final = "node"
+RUBY: Final = "ruby"
+_OF_RUBY: Final = {"redis-rb": ("4.8.0", RUBY)}
+"""As `.ci/install` gets it from Debian 12."""
 
 _HEAD: Final = """\
 # Packages that work
@@ -52,7 +55,7 @@ class Program(NamedTuple):
     does: str
     version: str
     environment: str
-    """The name of the file of requirements that has the package, or `NODE`."""
+    """The name of the file of requirements that has the package, or `NODE`, or `RUBY`."""
 
 
 def programs() -> list[Program]:
@@ -60,7 +63,7 @@ def programs() -> list[Program]:
     pinned = _pinned()
     found = []
     for path in sorted(_HERE.glob("programs/*.*")):
-        about = path.read_text(encoding="utf-8").partition("\n")[0].strip('"/ ')
+        about = path.read_text(encoding="utf-8").partition("\n")[0].strip('"/# ')
         package, _, does = about.partition(": ")
         found.append(Program(path, package, does.rstrip("."), *pinned[package]))
     return found
@@ -69,7 +72,7 @@ def programs() -> list[Program]:
 def _pinned() -> dict[str, tuple[str, str]]:
     """Return package -> (version, environment). Of several environments, the last one counts."""
     of_node = json.loads((_HERE / NODE / "package.json").read_text(encoding="utf-8"))["dependencies"]
-    pinned = {name: (version, NODE) for name, version in of_node.items()}
+    pinned = {name: (version, NODE) for name, version in of_node.items()} | _OF_RUBY
     for file in sorted(_HERE.glob("requirements/*.txt")):
         for line in file.read_text(encoding="utf-8").splitlines():
             name, _, version = line.partition("==")

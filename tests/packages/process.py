@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -38,12 +39,17 @@ def node(folder: Path, words: Sequence[str], output: IO[bytes]) -> AbstractAsync
     return _running(NODE_MODULES, ["node", *words], folder, output, {"NODE_PATH": str(NODE_MODULES)})
 
 
+def ruby(folder: Path, words: Sequence[str], output: IO[bytes]) -> AbstractAsyncContextManager[trio.Process]:
+    """As `python`, with the Ruby and the gems of the system."""
+    return _running(Path(shutil.which("ruby") or "ruby"), ["ruby", *words], folder, output, {})
+
+
 @asynccontextmanager
 async def _running(
     needed: Path, command: Sequence[str], folder: Path, output: IO[bytes], variables: Mapping[str, str]
 ) -> AsyncIterator[trio.Process]:
     if not await trio.Path(needed).exists():
-        raise FileNotFoundError(f"{needed} does not exist: `make test-packages` installs it")
+        raise FileNotFoundError(f"{needed} does not exist: `make test-packages` or `.ci/install programs` installs it")
     process = await trio.lowlevel.open_process(
         command,
         cwd=folder,
