@@ -31,7 +31,7 @@ from epaxos.client.commands import Commands as Commands, Key, Stale as Stale
 from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import Applied, ResponseError as ResponseError, Silent, Word as Word, encode as encode
 from epaxos.client.lock import TTL_S, Held, hold
-from epaxos.client.route import NotYet, Route, open_tcp
+from epaxos.client.route import NotYet, Route, Trail, open_tcp
 from epaxos.client.watch import Change as Change, watch
 from epaxos.config import Config
 from epaxos.errors import Rejected, Unknown
@@ -199,29 +199,37 @@ class Client(Commands):
         return await self._insist(lambda: words, harmless=True, blocks="blocking" in _flags(words[0]), aside=aside)
 
     async def _insist(
-        self, words: Callable[[], tuple[Word, ...]], *, harmless: bool, blocks: bool = False, aside: bool = False
+        self,
+        words: Callable[[], tuple[Word, ...]],
+        *,
+        harmless: bool,
+        blocks: bool = False,
+        aside: bool = False,
+        trail: Trail | None = None,
     ) -> Any:
         """Send a command until its outcome is known or `retry_ms` has passed.
 
         An earlier copy with an unknown outcome may still take effect, which is `harmless` for a read.
 
-        A replica that is busy with a read looks like one that has failed. If a scan of 5 s went on from CA to VA and
-        then to IR, it would stall each of them in turn, and never get its reply. So its second copy stays at VA. A
-        write needs no such rule, since its copies do not run.
+        A replica that is busy with a read looks like one that has failed, unless it can say so (`InARead`). If a scan
+        of 5 s went on from CA to VA and then to IR, it would stall each of them in turn, and never get its reply. So
+        its second copy stays at VA. A write needs no such rule, since its copies do not run.
         """
         end_s = trio.current_time() + self._retry_s
         pause_s = _PAUSE_S
         doubt: Unknown | None = None
-        lost_at: set[str] = set()
+        trail = trail or Trail()
         silence: Silent | None = None
         while True:
             failure: Rejected | Unknown
             is_busy = False
             try:
                 if silence is None:
-                    return await self._route.ask(words(), until_s=end_s, blocks=blocks, aside=aside, lost_at=lost_at)
+                    return await self._route.ask(
+                        words(), until_s=end_s, blocks=blocks, reads=harmless, aside=aside, trail=trail
+                    )
                 with trio.move_on_at(end_s):
-                    return await self._route.ask(words(), until_s=end_s, stays=True, aside=aside, lost_at=lost_at)
+                    return await self._route.ask(words(), until_s=end_s, stays=True, aside=aside, trail=trail)
                 failure = Unknown(f"{silence}, and its second copy got no reply in time")
             except Applied:
                 raise
@@ -245,10 +253,10 @@ class Client(Commands):
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
             if is_busy and pause_s > SUSPECT_S:
                 await self._route.leave_if_not_ready()
-            if harmless and len(lost_at) >= _CRASHES_MAX:
-                lost_at = {name for name in lost_at if await self._route.has_crashed(name)}
-                if len(lost_at) >= _CRASHES_MAX:
-                    names = " and ".join(sorted(lost_at))
+            if harmless and len(trail.lost_at) >= _CRASHES_MAX:
+                trail.lost_at = {name for name in trail.lost_at if await self._route.has_crashed(name)}
+                if len(trail.lost_at) >= _CRASHES_MAX:
+                    names = " and ".join(sorted(trail.lost_at))
                     raise Unknown(f"{names} stopped with this command in flight, so it is not sent to other replicas")
 
     async def _in_order(self, words: tuple[Word, ...], *, harmless: bool) -> Any:
@@ -260,25 +268,25 @@ class Client(Commands):
                 raise
             return await self._exactly_once(words)
 
-    async def _exactly_once(self, words: tuple[Word, ...]) -> Any:
+    async def _exactly_once(self, words: tuple[Word, ...], trail: Trail | None = None) -> Any:
         """Send a command in the session, so that it takes effect once."""
         session = await self._in_session()
         try:
-            return await self._numbered(session, words)
+            return await self._numbered(session, words, trail)
         except Rejected as error:
             if error.reason != "session_closed":
                 raise
         # The session had ended before it got any copy of this command.
         self._forget(session)
-        return await self._numbered(await self._in_session(), words)
+        return await self._numbered(await self._in_session(), words, trail)
 
-    async def _numbered(self, session: _Session, words: tuple[Word, ...]) -> Any:
+    async def _numbered(self, session: _Session, words: tuple[Word, ...], trail: Trail | None) -> Any:
         if self._fifo:
             await self._close_gap(session)
         number = await session.take()
         replied = False
         try:
-            reply = await self._call(session, number, words)
+            reply = await self._call(session, number, words, trail)
             replied = True
             return reply
         finally:
@@ -300,9 +308,11 @@ class Client(Commands):
             raise Rejected("out_of_order", "the outcome of the command before is not known") from unknown
         session.done(session.last)
 
-    async def _call(self, session: _Session, number: int, words: tuple[Word, ...]) -> Any:
+    async def _call(self, session: _Session, number: int, words: tuple[Word, ...], trail: Trail | None = None) -> Any:
         return await self._insist(
-            lambda: ("EPAXOS", "CALL", session.handle, number, session.low_watermark, *words), harmless=False
+            lambda: ("EPAXOS", "CALL", session.handle, number, session.low_watermark, *words),
+            harmless=False,
+            trail=trail,
         )
 
     # -- the session

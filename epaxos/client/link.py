@@ -7,6 +7,7 @@ sent yet has no outcome, and may go to another replica.
 from __future__ import annotations
 
 import fcntl
+import math
 import sys
 import termios
 from collections import deque
@@ -48,14 +49,16 @@ class Silent(Unknown):
 class Call:
     """One command and its outcome."""
 
-    __slots__ = ("blocks", "data", "done", "outcome", "stays")
+    __slots__ = ("blocks", "data", "done", "outcome", "read_s", "stays")
 
-    def __init__(self, data: bytes, *, blocks: bool = False, stays: bool = False) -> None:
+    def __init__(self, data: bytes, *, blocks: bool = False, stays: bool = False, reads: bool = False) -> None:
         self.data = data
         self.blocks = blocks
         """True if a healthy replica may withhold the reply for any time, as for BLPOP."""
         self.stays = stays
         """True if the caller waits for the reply even after the connection is abandoned."""
+        self.read_s = trio.current_time() if reads else math.inf
+        """For a read: a time before its replica has begun it."""
         self.done = trio.Event()
         self.outcome: Any = NOTHING
         """The reply or an exception. `NOTHING` after `done` means that the command was not sent."""
@@ -136,11 +139,11 @@ class Link:
         if (self._retired and self.is_idle) or (self._is_abandoned and not any(call.stays for call in self._sent)):
             self.end()
 
-    async def ask(self, data: bytes, *, blocks: bool = False, stays: bool = False) -> Any:
+    async def ask(self, data: bytes, *, blocks: bool = False, stays: bool = False, reads: bool = False) -> Any:
         """Send a command and return its `Call.outcome`. A command that is cancelled before its turn is not sent."""
         if self.lost:
             return NOTHING
-        call = Call(data, blocks=blocks, stays=stays)
+        call = Call(data, blocks=blocks, stays=stays, reads=reads)
         self._waiting[call] = None
         self._work.set()
         try:

@@ -25,6 +25,8 @@ UNORDERED: Final = encode(("EPAXOS", "UNORDERED"))
 _STATUS: Final = encode(("EPAXOS", "STATUS"))
 """The question for releases before 0.2.0, which lack `MEMBERS`."""
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
+IN_A_READ: Final = "BUSY it answers nothing during a read, which has run for "
+"""The answer of `embedding/doorman.py` to any command. Milliseconds follow."""
 _REPLY_BYTES_MAX: Final = 1 << 20
 _RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
 """The id that a restore draws. The id of any other cluster is its name."""
@@ -32,6 +34,16 @@ _RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
 
 class TooManyClients(ConnectionError):
     """The replica runs, and has reached its limit of connections."""
+
+
+class InARead(ConnectionError):
+    """The replica runs, and a read keeps it from serving."""
+
+    def __init__(self, reply: str) -> None:
+        super().__init__(reply.removeprefix("BUSY "))
+        digits = re.search(r"\d{1,12}", reply)
+        self.since_s = trio.current_time() - (int(digits[0]) / 1e3 if digits else 0)
+        """The read began no later than this."""
 
 
 class Member(NamedTuple):
@@ -107,6 +119,8 @@ async def _ask(stream: trio.abc.Stream, data: bytes, *, commands: int) -> Any:
             if isinstance(reply, hiredis.ReplyError) and str(reply) in (f"ERR {TOO_MANY_CLIENTS}", NEEDS_TLS):
                 kind = ConnectionError if str(reply) == NEEDS_TLS else TooManyClients
                 raise kind(str(reply).removeprefix("ERR "))
+            if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(IN_A_READ):
+                raise InARead(str(reply))
             commands -= 1
             if not commands:
                 return reply

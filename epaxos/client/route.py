@@ -19,6 +19,7 @@ import math
 import random
 import socket
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import trio
@@ -26,8 +27,8 @@ import trio
 from epaxos.client.access import Connect, Encryption, Login
 from epaxos.client.attempt import Attempt
 from epaxos.client.failover import PAUSE_S, QUESTION, ROLE, SUSPECT_S, Verdict, examine, serves
-from epaxos.client.link import NOTHING, Applied, Link, ResponseError, Word, encode
-from epaxos.client.login import MEMBERS, Identity, TooManyClients, identify
+from epaxos.client.link import NOTHING, Applied, Call, Link, ResponseError, Word, encode
+from epaxos.client.login import MEMBERS, Identity, InARead, TooManyClients, identify
 from epaxos.client.places import Places, Stranger
 from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError, Rejected, Unknown
@@ -70,6 +71,16 @@ class _NotServing(ConnectionError):
     """The replica has accepted the connection, and refuses commands or is silent."""
 
 
+@dataclass(slots=True)
+class Trail:
+    """What has become of the copies of one command. It is true even after the caller is cancelled."""
+
+    may_have_applied: bool = False
+    """False while every copy was refused or never sent."""
+    lost_at: set[str] = field(default_factory=set)
+    """The replicas whose connection has ended with a copy in flight."""
+
+
 async def open_tcp(address: Address) -> trio.abc.Stream:
     """Open a TCP connection to a replica."""
     stream = await trio.open_tcp_stream(address.host, address.port)
@@ -110,6 +121,8 @@ class Route:
         self._connecting_side = Attempt(self._connected_side)
         self._failed_s: dict[ReplicaId, float] = {}
         """replica -> the time of its last failure."""
+        self._reading_s: dict[str, float] = {}
+        """name -> `InARead.since_s`, if that was the answer to the last attempt to connect, and otherwise -inf."""
         self._returning = False
         self._probe_s = _PROBE_S
         self._home_s = 0.0
@@ -140,27 +153,30 @@ class Route:
         until_s: float = -math.inf,
         blocks: bool = False,
         stays: bool = False,
+        reads: bool = False,
         aside: bool = False,
-        lost_at: set[str] | None = None,
+        trail: Trail | None = None,
     ) -> Any:
         """Send a command and return its reply. Raises the error that the reply or its absence stands for.
 
         The command goes to the next replica only if it was certainly not applied: when it was not sent, or when a
-        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks` and `stays`
-        are those of `Call`. With `aside` the command waits only behind others of that kind. The replica's name is added
-        to `lost_at` if the connection ends with the command in flight.
+        replica refuses it for a reason of its own. The latter ends at `until_s` on trio's clock. `blocks`, `stays`
+        and `reads` are those of `Call`. With `aside` the command waits only behind others of that kind.
         """
+        trail = trail or Trail()
         data = encode(args)
         for asked in range(1, len(self._places) + 2):
             await trio.lowlevel.checkpoint_if_cancelled()
             link = (self._free_link() or await self._connecting_side.result()) if aside else self._link
             if link is None or link.lost:  # the lock lets one task through at a time, so each would send alone
                 link = await self._connecting.result()
-            outcome = await link.ask(data, blocks=blocks, stays=stays)
+            before, trail.may_have_applied = trail.may_have_applied, True
+            outcome = await link.ask(data, blocks=blocks, stays=stays, reads=reads)
+            trail.may_have_applied = before or not (outcome is NOTHING or isinstance(outcome, Rejected))
             refused = isinstance(outcome, Rejected) and outcome.reason in ITS_OWN
             unclear = isinstance(outcome, Unknown) and not isinstance(outcome, Applied)
-            if unclear and link.lost and lost_at is not None:
-                lost_at.add(link.name)
+            if unclear and link.lost:
+                trail.lost_at.add(link.name)
             if refused or unclear or outcome is NOTHING:
                 self._leave(link)
             if outcome is NOTHING or (refused and asked < len(self._places) and trio.current_time() < until_s):
@@ -260,16 +276,21 @@ class Route:
 
     async def _dial(self, at: ReplicaId) -> trio.abc.Stream:
         """Return a connection to this replica that is ready for commands. Raises OSError and ResponseError."""
-        address, silence = self._places.addresses[at], OSError("no answer")
-        with trio.move_on_after(self._timeout_s):
-            stream = await self._encryption.open(self._connect, address, self._places.cluster)
-            silence = _NotServing("no answer")
-            try:
-                await self._shake_hands(at, stream)
-            except BaseException:
-                await trio.aclose_forcefully(stream)
-                raise
-            return stream
+        address, silence, reading_s = self._places.addresses[at], OSError("no answer"), -math.inf
+        try:
+            with trio.move_on_after(self._timeout_s):
+                stream = await self._encryption.open(self._connect, address, self._places.cluster)
+                silence = _NotServing("no answer")
+                try:
+                    await self._shake_hands(at, stream)
+                except BaseException:
+                    await trio.aclose_forcefully(stream)
+                    raise
+                return stream
+        except InARead as error:
+            silence, reading_s = _NotServing(str(error)), error.since_s
+        finally:
+            self._reading_s[self._places.names[at]] = reading_s
         raise silence
 
     async def _shake_hands(self, at: ReplicaId, stream: trio.abc.Stream) -> None:
@@ -419,7 +440,7 @@ class Route:
             if not await _is_stalled(link, progress, _STEP_S if better else PAUSE_S):
                 break
             if better is not None or is_overdue:
-                link.abandon()
+                self._abandon(link)
                 if better is not None and link is self._link and self._nursery is not None:
                     self._leave(link)
                     self._use(better)
@@ -427,6 +448,29 @@ class Route:
                 break
         if better is not None:
             better.end()
+
+    def _abandon(self, link: Link) -> None:
+        """Give up on a silent replica, but for the reads that it may be running: each would stall the next one too."""
+        since_s = self._reading_s.get(link.name, -math.inf)
+        running = [call for call in link.in_flight if call.read_s <= since_s and not call.stays]
+        for call in running:
+            call.stays = True
+        link.abandon()
+        if running and self._nursery is not None:
+            self._nursery.start_soon(self._outwait, link, running)
+
+    async def _outwait(self, link: Link, running: list[Call]) -> None:
+        """Keep these reads at their replica while it says that it is in a read, or sends replies."""
+        while any(not call.done.is_set() for call in running):
+            progress = link.progress()
+            await self._visit(link)
+            is_reading = self._reading_s[link.name] > -math.inf
+            await trio.sleep(PAUSE_S)
+            if not is_reading and link.progress() == progress:
+                for call in running:
+                    call.stays = False
+                link.abandon()
+                return
 
     # -- back to the nearest replica
 

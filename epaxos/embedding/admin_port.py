@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final, Protocol as Interface
 
@@ -20,6 +20,7 @@ import trio
 from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.config.security import UserConfig
+from epaxos.embedding.doorman import doorman
 from epaxos.machines.interface import DescribedMachine
 from epaxos.net.endpoint import remote_address
 from epaxos.net.tcp import Eager
@@ -65,7 +66,8 @@ async def serve_admin(live: LiveConfig, driver: Driver, listeners: Sequence[trio
             driver.reload(config)
             port.reload(config)
 
-    with live.following(reload):
+    takes_calls = getattr(driver.machine, "port", None) is not None
+    with live.following(reload), doorman(driver, listeners) if takes_calls else nullcontext():
         await trio.serve_listeners(port.serve, [Eager(each, port.room) for each in listeners])
 
 

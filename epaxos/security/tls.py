@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -128,6 +129,11 @@ class Tls:
         else:
             sent = "plain text" if data else "nothing, like a replica without [tls]"
             raise trio.BrokenResourceError(f"TLS is required, and it sent {sent}")
+
+    @property
+    def for_clients(self) -> ssl.SSLContext | None:
+        """The context of the client port, or None if that is not encrypted. Any thread may ask."""
+        return None if self._clients == "off" else self._certificates.loaded.for_clients
 
     async def admit(self, under: trio.abc.Stream) -> trio.abc.Stream | None:
         """Return the stream for an accepted client after the handshake, or None if it is refused or gone."""

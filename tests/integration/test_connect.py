@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
 import cbor2
@@ -25,7 +25,9 @@ from epaxos.embedding.object_port import ObjectPort
 from epaxos.embedding.schema import schema_of
 from epaxos.runtime import long_calls
 from epaxos.testing import fixtures
+from tests.support.certificates import secured
 
+NAMES = "CA", "VA", "IR"
 USERS = {"ops": 'role = "admin"', "web": 'role = "write"', "audit": 'role = "read"'}
 USERS["part"] = 'role = "write"\nprefixes = ["a"]'
 
@@ -328,3 +330,35 @@ def test_a_backup_under_load_ends_at_its_snapshot_and_a_stale_one_needs_its_rele
     assert backup.result() and restored("whole") >= before
     with pytest.raises(epaxos.MachineError, match=r"the backup ends with calls of another release: .*`draw`"):
         restored("stale")
+
+
+@pytest.mark.parametrize(("choose", "is_secured"), [(epaxos.stale, False), (lambda handle: handle, True)])
+def test_a_long_read_stays_at_its_replica_while_other_calls_move(
+    cluster_text, tmp_path, monkeypatch, choose, is_secured
+):
+    began, released, runs = threading.Event(), threading.Event(), []
+
+    class Office(Desk):
+        @epaxos.reads
+        def report(self) -> int:
+            runs.append(threading.get_ident())
+            began.set()
+            released.wait(60)
+            return len(self.drawn)
+
+    monkeypatch.setattr("epaxos.client.failover.PROBE_TIMEOUT_S", 30)
+    config = epaxos.Config.parse(cluster_text(3, ports=free_ports(6)), source="test")
+    config = secured(config, tmp_path, clients="required") if is_secured else config
+    log = logging.getLogger("desk")
+    with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
+        blocks = (epaxos.replicate(Office, config, name, data=tmp_path / name, log=log, clients=True) for name in NAMES)
+        list(pool.map(stack.enter_context, blocks))
+        office = stack.enter_context(epaxos.connect(Office, config, near="CA", timeout_s=60))
+        assert office.draw("ann") == 1
+        report = pool.submit(choose(office).report)
+        try:
+            assert began.wait(60)
+            assert office.draw("bob") == 2 and choose(office).count() in (1, 2)
+        finally:
+            released.set()
+        assert report.result() == 1 and len(runs) == 1

@@ -1,0 +1,83 @@
+"""Answers new connections to the client port while a long read keeps the replica's own thread.
+
+To a client, a replica in a long read is as silent as a frozen one. Say that a report of 7 s runs at CA, and its client
+gives up and asks VA. Two of three replicas would stand still, and with them every write. So another thread tells the
+client's probe for how long the read has run, and the client waits for it (`Route._suspect`).
+
+A read that holds the interpreter's lock stops that thread too. Its client then asks one more replica, and no third.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from time import monotonic
+from typing import Final
+
+import trio
+
+from epaxos.client.login import IN_A_READ
+from epaxos.net.encrypted import TlsStream
+from epaxos.runtime.long_calls import LOOK_S
+from epaxos.security import handshake
+from epaxos.security.tls import Tls
+from epaxos.shell.driver import Driver
+
+ACCEPT_S: Final = 0.01
+ANSWER_S: Final = 1.0
+"""The time that a connection has for its handshake and its first command."""
+CONNECTIONS_MAX: Final = 64
+"""The most that are answered at a time. Further ones wait in the port's queue."""
+
+
+@contextmanager
+def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
+    """Watch the machine in another thread during a block."""
+    machine, tls, ended = driver.opaque, driver.tls, threading.Event()
+    assert machine is not None
+
+    def read_s() -> float:
+        since_s = machine.reading_since_s
+        return 0.0 if since_s is None or ended.is_set() else monotonic() - since_s
+
+    def watch() -> None:
+        while not ended.wait(LOOK_S):
+            if read_s() >= LOOK_S:
+                trio.run(answer_all)
+
+    async def answer_all() -> None:
+        pace = handshake.Pace()
+        async with trio.open_nursery() as nursery:
+            while (seconds := read_s()) >= LOOK_S:
+                reply = f"-{IN_A_READ}{round(1e3 * seconds)} ms\r\n".encode()
+                for port in ports:
+                    with suppress(OSError):  # no more connections wait
+                        while len(nursery.child_tasks) < CONNECTIONS_MAX:
+                            nursery.start_soon(_answer, port.accept()[0], reply, tls, pace)
+                await trio.sleep(ACCEPT_S)
+
+    with ExitStack() as held:
+        ports = [
+            held.enter_context(socket.fromfd(each.socket.fileno(), each.socket.family, each.socket.type))
+            for each in listeners
+        ]
+        for port in ports:
+            port.setblocking(False)
+        (thread := threading.Thread(target=watch, name="epaxos-doorman", daemon=True)).start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
+
+
+async def _answer(accepted: socket.socket, reply: bytes, tls: Tls, pace: handshake.Pace) -> None:
+    with accepted, suppress(OSError, trio.BrokenResourceError), trio.move_on_after(ANSWER_S) as limit:
+        stream: trio.abc.Stream = trio.SocketStream(trio.socket.from_stdlib_socket(accepted))
+        data = bytes(await stream.receive_some())  # unread bytes would turn the close into a reset, without the reply
+        if data.startswith(handshake.FIRST_BYTES) and (context := tls.for_clients) is not None:
+            await handshake.answer(stream := TlsStream(stream), context, data, pace, limit)
+            await stream.receive_some()
+        await stream.send_all(reply)
