@@ -28,11 +28,11 @@ _TAGS: Final = dict.fromkeys((*range(512), 1004, 43000, 55799), _refuse)
 """Every tag that the library would act on. The others come out as an object that no field accepts."""
 
 
-def py_loads(data: bytes) -> Any:
+def py_loads(data: bytes, max_depth: int = MAX_DEPTH) -> Any:
     """Return the value in `data`, which must be exactly what `dumps` makes of it. Raises ProtocolError."""
     try:
         value = cbor2.loads(
-            data, max_depth=MAX_DEPTH, semantic_decoders=_TAGS, allow_indefinite=False, allow_duplicate_keys=False
+            data, max_depth=max_depth, semantic_decoders=_TAGS, allow_indefinite=False, allow_duplicate_keys=False
         )
         again = cbor2.dumps(value)
     except (cbor2.CBORError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""`epaxos run`: one replica of a replicated object, which serves `connect` until it is asked to stop.
+"""`epaxos run`: one replica of a replicated object or of SQLite, which serves `connect` until it is asked to stop.
 
 The replica has a thread of its own. So the main thread takes signals, and can end the process while a method loops.
 """

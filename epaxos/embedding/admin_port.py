@@ -42,7 +42,7 @@ _BULK: Final = re.compile(rb"\$(\d{1,9})\r\n")
 _UNKNOWN: Final = admin.error(
     f"this replica is embedded in a program: it answers PING and EPAXOS {b', '.join(admin.COMMANDS).decode().upper()}"
 )
-_NO_CLIENTS: Final = admin.error("this replica takes no calls: open it with `epaxos.replicate(…, clients=True)`")
+_NO_CLIENTS: Final = admin.error("this replica takes no calls: open it with `clients=True`")
 _TOO_LARGE: Final = b"-REJECTED too_large: the call is above limits.batch_bytes: not applied\r\n"
 _REPORTS: Final = (b"status", b"members", b"metrics", b"unordered")
 """A native client sends `UNORDERED` before `MEMBERS`, and ignores its reply. A refusal would end the connection."""

@@ -2,43 +2,101 @@
 
 A call arrives as data. The replica decodes it, and proposes it as its own: with its keys, its time and its revision. So
 a client reaches only marked methods, and can put nothing into the log that the class of the replicas does not accept.
+The statements of a `SqliteMachine` come the same way.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+import abc
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, NamedTuple, Protocol as Interface
 
 import cbor2
 import trio
 
 from epaxos.config.security import UserConfig
-from epaxos.embedding.caller import Caller, NoEffect
+from epaxos.embedding.caller import Caller
 from epaxos.embedding.encoding.foresight import unreadable
 from epaxos.embedding.signatures import difference
 from epaxos.embedding.values import VALUES_SINCE, UnknownType
 from epaxos.errors import Refused, Rejected, Unknown
+from epaxos.machines.interface import DescribedMachine
+from epaxos.replica import Replica
 from epaxos.security.users import no_permission
 from epaxos.sessions.session import Session, close_session
 from epaxos.sessions.stamps import SessionId, check_number
 from epaxos.shell import admin
+from epaxos.shell.retries import NoEffect
+from epaxos.shell.waiting import await_change
 
 INVOKE: Final = b"INVOKE"
 """`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`.
 
 The call of a write may have a fourth item, which 0.4.0 ignores: what its worker finds `readable` in the result.
 """
+WAIT: Final = b"WAIT"
+"""`INVOKE WAIT mark`, which is `await_change`. Releases up to 0.5.0 answer with an error."""
+SQL: Final = b"sql"
+"""The signature of a call that is for a `SqliteMachine`."""
 NO_EFFECT: Final = "NOEFFECT"
 """The code of the reply to a write whose number is used up, and has had no effect. A reason for that may follow."""
 _GRACE_S: Final = 1.0
 """The port gives up this much later than the engine, which alone knows whether a command was proposed."""
 
 
+class Callee(Interface):
+    """Makes one attempt at the call of a client, and returns the reply."""
+
+    @property
+    def replica(self) -> Replica:
+        """The replica that takes the calls."""
+
+    async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
+        """Run a call that only reads."""
+
+    async def write(self, call: bytes, signature: bytes, session: Session, number: int) -> bytes:
+        """Propose a call in the client's session."""
+
+
+class ObjectCallee(NamedTuple):
+    """The `Callee` of a replicated object."""
+
+    replica: Replica
+    caller: Caller
+
+    async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
+        """As `Callee.read`."""
+        call, keys = _own(self.caller, call, signature, writes=False)
+        return await self.caller.read_once([call], keys, stale=stale)
+
+    async def write(self, call: bytes, signature: bytes, session: Session, number: int) -> bytes:
+        """As `Callee.write`."""
+        return await self.caller.write_once(session, number, *_own(self.caller, call, signature, writes=True))
+
+
+class ServedMachine(DescribedMachine):
+    """A machine of `open_replica` that has a handle of its own, and can take the calls of `connect`."""
+
+    port: ObjectPort | None = None
+    """Set by `open_replica` if the replica takes clients. `admin_port.py` finds it here."""
+
+    @classmethod
+    @abc.abstractmethod
+    def serving(cls, replica: Replica, port: ObjectPort | None) -> AbstractAsyncContextManager[object]:
+        """Take calls for the block of `open_replica`."""
+
+
+def is_served(cls: object) -> bool:
+    """True for `SqliteMachine` and its subclasses. It does not import `sqlite3`."""
+    return isinstance(cls, type) and issubclass(cls, ServedMachine)
+
+
 class ObjectPort:
     """Answers the clients of one replica, through all of its incarnations."""
 
     def __init__(self) -> None:
-        self.caller: Caller | None = None
-        """None before the block of `replicate` has begun, and from the beginning of its stop."""
+        self.callee: Callee | None = None
+        """None before the replica's block has begun, and from the beginning of its stop."""
 
     def takes(self, args: list[bytes]) -> bool:
         """True for the commands of `answer`."""
@@ -51,10 +109,10 @@ class ObjectPort:
         if args[0] == b"EPAXOS" and not user.is_free:
             return no_permission(user, "write")
         try:
-            if self.caller is None:
+            if self.callee is None:
                 raise Rejected("closed", "the replica is starting or stopping")
-            with trio.move_on_after(self.caller.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
-                return await _answer(self.caller, args)
+            with trio.move_on_after(self.callee.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
+                return await _answer(self.callee, args)
             raise Unknown("no result in time")
         except NoEffect as error:
             return _error(NO_EFFECT, error)
@@ -66,8 +124,8 @@ class ObjectPort:
             return _error("ERR", error)
 
 
-async def _answer(caller: Caller, args: list[bytes]) -> bytes:
-    replica = caller.replica
+async def _answer(callee: Callee, args: list[bytes]) -> bytes:
+    replica = callee.replica
     match args:
         case [b"EPAXOS", b"SESSION", b"OPEN"]:
             async with replica.session(close=False) as session:
@@ -78,23 +136,25 @@ async def _answer(caller: Caller, args: list[bytes]) -> bytes:
         case [b"EPAXOS", b"CALL", handle, number, floor, b"INVOKE", call, signature, b"write"]:
             last = check_number(int(floor), first=0)
             session = Session(replica.dispatcher, SessionId.parse(handle.decode()), last=last, fifo=False)
-            call, keys = _own(caller, call, signature, writes=True)
-            return _bulk(await caller.write_once(session, check_number(int(number)), call, keys))
+            return _bulk(await callee.write(call, signature, session, check_number(int(number))))
         case [b"INVOKE", call, signature, b"read" | b"stale" as kind]:
-            call, keys = _own(caller, call, signature, writes=False)
-            return _bulk(await caller.read_once([call], keys, stale=kind == b"stale"))
+            return _bulk(await callee.read(call, signature, stale=kind == b"stale"))
+        case [b"INVOKE", b"WAIT", seen]:
+            return _bulk(await await_change(replica.dispatcher.running, seen))
         case [b"EXISTS", _]:  # the probes of `client/failover.py`
             if why_not := replica.dispatcher.driver.readiness.why_not():
                 raise Rejected("no_quorum", why_not)
             return b":0\r\n"
         case [b"INFO", _]:
             return _bulk(b"role:slave" if replica.dispatcher.driver.readiness.why_not() else b"role:master")
-    return admin.error("this replica runs a replicated object: call it through `epaxos.connect`")
+    return admin.error("this replica runs a replicated object or SQLite: call it through `epaxos.connect`")
 
 
 def _own(caller: Caller, call: bytes, signature: bytes, *, writes: bool) -> tuple[bytes, list[bytes]]:
     """Return a client's call as the class of this replica encodes it, and its keys. Raises Rejected."""
     schema, at = caller.schema, f"at {caller.replica.name}"
+    if signature == SQL:
+        raise Rejected("malformed", f"{at}, the replica runs the class {schema.cls.__name__}, and takes no SQL")
     if caller.is_legacy():
         raise Rejected(
             "busy", f"clients need cluster version {VALUES_SINCE}: wait until a majority has met, or finish the upgrade"

@@ -72,6 +72,13 @@ async def running(config: Config, machine: Callable[[], Any] = History, *, seed:
             yield cluster
 
 
+def cut_off(cluster: Cluster, name: str) -> None:
+    """Cut all links of one replica."""
+    for other in cluster.config.names:
+        if other != name:
+            cluster.network.cut(name, other)
+
+
 async def until(condition: Callable[[], object]) -> None:
     """Return when the condition holds."""
     for _ in range(600):

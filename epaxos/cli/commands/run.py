@@ -8,7 +8,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -22,6 +22,7 @@ from epaxos.config import Config
 DEV_ADDRESS: Final = "127.0.0.1:6401"
 """The client address of the first replica of `epaxos config new`."""
 _DEV: Final = f'cluster = "dev"\n[[replica]]\nname = "dev"\npeer = "127.0.0.1:0"\nclient = "{DEV_ADDRESS}"'
+SQLITE_FILE: Final = "sqlite.db"
 _NOT_SHARED: Final = ("name", "data")
 
 
@@ -51,11 +52,12 @@ def run(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Run the replica NAME of a replicated object, and serve `epaxos.connect`, until SIGINT or SIGTERM.
+    """Run the replica NAME of a replicated object or of SQLite, and serve `epaxos.connect`, until SIGINT or SIGTERM.
 
     MODULE is imported from the working directory. CLASS derives from epaxos.Replicated, or is a function that returns
-    a new instance. The event log goes to stderr; with --json, as JSON lines, to stdout. SIGHUP reloads users,
-    passwords, the log level and some limits from the file.
+    a new instance. With epaxos:SqliteMachine or a subclass, the database is sqlite.db in the data directory. The event
+    log goes to stderr; with --json, as JSON lines, to stdout. SIGHUP reloads users, passwords, the log level and some
+    limits from the file.
 
     Example: epaxos run desk:Desk CA --config cluster.toml --data ./ca
     """
@@ -69,6 +71,8 @@ def run(
     click.get_current_context().call_on_close(lambda: signal.signal(signal.SIGHUP, before))
     from epaxos.cli.object_replica import serve
     from epaxos.cli.replica import Reloads, emulated_delays_us
+    from epaxos.embedding.object_port import is_served
+    from epaxos.embedding.opening import open_replica
     from epaxos.embedding.proxy import replicate
     from epaxos.observe.levels import level_named
     from epaxos.observe.log import Log
@@ -91,7 +95,12 @@ def run(
             click.echo(f'Call it with epaxos.connect({target.partition(":")[2]}, "{address}")', err=True)
 
     with tempfile.TemporaryDirectory(prefix="epaxos-dev-") if data is None else nullcontext(data) as path:
-        opening = replicate(cls, reloads.live, name, data=path, clients=True, log=log, delays_us=delays_us, **options)
+        options |= {"data": path, "clients": True, "log": log, "delays_us": delays_us}
+        opening: AbstractAsyncContextManager[object]
+        if is_served(cls):
+            opening = open_replica(reloads.live, name, partial(cls, Path(path, SQLITE_FILE)), **options)
+        else:
+            opening = replicate(cls, reloads.live, name, **options)
         serve(opening, reloads, log, parent=parent, started=started)
 
 
@@ -101,6 +110,7 @@ run.params += [each for each in replica.params if each.name not in _NOT_SHARED]
 def _imported(target: str) -> Any:
     """Return the class of `MODULE:CLASS`. An error in the module's own code keeps its traceback."""
     from epaxos.embedding.encoding.foresight import unsaveable
+    from epaxos.embedding.object_port import is_served
     from epaxos.embedding.schema import schema_of
 
     module, _, path = target.partition(":")
@@ -115,7 +125,7 @@ def _imported(target: str) -> Any:
         raise click.UsageError(f"cannot import {module} in {os.getcwd()}: {error}") from None
     try:
         cls: Any = reduce(getattr, path.split("."), imported)
-        if why := unsaveable(schema_of(cls)):
+        if not is_served(cls) and (why := unsaveable(schema_of(cls))):
             raise TypeError(why)
     except (AttributeError, TypeError) as error:
         raise click.UsageError(f"cannot run {target}: {error}") from None

@@ -1,0 +1,125 @@
+"""Commands that take effect once: proposed in a session, and again until there is an outcome or the time is over."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
+
+import trio
+
+from epaxos.engine.snapshot.store import NoState
+from epaxos.errors import Rejected, Unknown
+from epaxos.sessions.session import Session, Submitter, close_session, open_session
+from epaxos.sessions.stamps import Applied, SessionId
+
+T = TypeVar("T")
+
+PAUSE_S: Final = 0.05
+"""The time between two attempts."""
+CLOSE_S: Final = 1.0
+"""The longest wait for the end of the session. Without a quorum it expires later."""
+_PASSING: Final = frozenset({"busy", "deadline", "no_quorum"})
+
+
+class NoEffect(Exception):
+    """No copy of a write has had an effect, and none will. The text says why its method is paused, if it is."""
+
+
+def check_seconds(name: str, value: object) -> None:
+    """Raise ValueError unless an argument is a time above 0."""
+    if not (isinstance(value, int | float) and value > 0):
+        raise ValueError(f"{name} is a number of seconds above 0, not {value!r}")
+
+
+class _Attempts:
+    """The attempts at one command."""
+
+    def __init__(self) -> None:
+        self.may_have_applied = False
+        self.last: Exception | None = None
+
+    async def make(self, ask: Callable[[], Awaitable[T]], *, has_effect: bool = False) -> T:
+        """Ask until there is a result, or an error that will not pass."""
+        while True:
+            before = self.may_have_applied
+            self.may_have_applied |= has_effect
+            try:
+                return await ask()
+            except Rejected as error:
+                self.may_have_applied, self.last = before, error.with_traceback(None)
+                if error.reason not in _PASSING and not isinstance(error, NoState):
+                    if before:
+                        raise Unknown(f"proposed, and the retry was rejected: {error}") from None
+                    raise
+            except Applied:
+                raise
+            except Unknown as error:
+                self.last = error.with_traceback(None)
+            await trio.sleep(PAUSE_S)
+
+    def timed_out(self, timeout_s: float) -> Rejected | Unknown:
+        """Return the outcome of a command whose time is over."""
+        cause = self.last if isinstance(self.last, Rejected) else "is a majority up? See `epaxos status`"
+        why = f"no result within {timeout_s:g} s ({cause})"
+        return Unknown(why) if self.may_have_applied else Rejected("deadline", why)
+
+
+class Retries:
+    """Repeats the attempts of one program at its replica. Its writes share a session, which the first one opens."""
+
+    def __init__(self, dispatcher: Submitter) -> None:
+        self._dispatcher = dispatcher
+        self._session: Session | None = None
+        self._opening = trio.Lock()
+
+    async def read(self, ask: Callable[[], Awaitable[bytes]], timeout_s: float) -> bytes:
+        """Return the first reply to a command without an effect. Raises Rejected."""
+        attempts = _Attempts()
+        with trio.move_on_after(timeout_s):
+            return await attempts.make(ask)
+        raise attempts.timed_out(timeout_s)
+
+    async def write(
+        self,
+        propose: Callable[[Session, int], Awaitable[bytes]],
+        timeout_s: float,
+        admit: Callable[[], Awaitable[None]] | None = None,
+    ) -> bytes:
+        """Return the reply to a command that `propose` sends under a number. Raises Rejected or Unknown.
+
+        `admit` comes before the first copy. After NoEffect the command gets another number.
+        """
+        attempts = _Attempts()
+        with trio.move_on_after(timeout_s):
+            while True:
+                session, number = await attempts.make(self._take)
+                try:
+                    if admit is not None:
+                        await attempts.make(admit)
+                    return await attempts.make(partial(propose, session, number), has_effect=True)
+                except NoEffect:
+                    attempts.may_have_applied = False
+                    await trio.sleep(PAUSE_S)
+                except Rejected as error:
+                    if error.reason != "session_closed":
+                        raise
+                    if self._session is session:  # it has expired while the program was idle
+                        self._session = None
+                finally:
+                    session.give_up(number)
+        raise attempts.timed_out(timeout_s)
+
+    async def _take(self) -> tuple[Session, int]:
+        if self._session is None:
+            async with self._opening:
+                if self._session is None:
+                    async with open_session(self._dispatcher, fifo=False, resume=None, close=False) as session:
+                        self._session = session
+        return self._session, self._session.take()
+
+    async def close(self) -> None:
+        """End the session, if a quorum answers soon."""
+        if self._session is not None:
+            with trio.move_on_after(CLOSE_S):
+                await close_session(self._dispatcher, SessionId.parse(self._session.id))

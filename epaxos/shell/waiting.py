@@ -1,0 +1,109 @@
+"""`until`: repeats a read whenever the log has grown, and returns its first result that is not empty.
+
+A wait begins with a linearizable read, and goes on with stale ones, which cost no peer anything. Stale reads alone
+would not do. Say that CA has answered the write that took the last job, and IR has not executed it: a wait that begins
+at IR would find that job. And a replica that is cut off would wait in silence. So the wait begins anew every `RENEW_S`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import trio
+
+from epaxos.errors import Rejected
+from epaxos.machines.interface import DescribedMachine
+from epaxos.shell.consumer import Running
+from epaxos.shell.retries import check_seconds
+
+R = TypeVar("R")
+Wait = Callable[[bytes], Awaitable[bytes]]
+"""As `await_change`, at one replica."""
+Waiting = Callable[[], AbstractAsyncContextManager[Wait]]
+
+RENEW_S: Final = 5.0
+WAIT_S: Final = 1.0
+"""The longest time between two stale reads."""
+POLL_S: Final = 0.1
+"""The time between two stale reads whose result may change while the log does not."""
+REST_S: Final = 0.01
+"""The least pause after a stale read. A slower read gets a pause as long as itself, so that the replica goes on."""
+LATE_S: Final = 1.0
+"""A linearizable read may end this long after the timeout. Only its failure tells a lost quorum from an idle log."""
+_START: Final = "__until__"
+
+
+def until(read: Callable[..., R], /, *args: Any, timeout_s: float = 30.0, **kwargs: Any) -> R:
+    """Wait until `read(*args, **kwargs)` has a true result, such as a list that is not empty, and return that.
+
+    `read` is `query` of an SQL handle, or a method with `@epaxos.reads` at the handle of an object. `until` blocks or
+    is awaited, as `read` is. The result is a hint, since others may see it too: take a job with a write.
+
+    Raises TimeoutError after `timeout_s`, Rejected if the replicas do not answer, and whatever `read` raises.
+    """
+    check_seconds("timeout_s", timeout_s)
+    start: Callable[..., R] | None = getattr(read, _START, None)
+    if start is None:
+        raise TypeError(
+            "expected `db.query`, or a method with `@epaxos.reads` at a handle, followed by its arguments, as in "
+            f"`epaxos.until(desk.holder, 7)`, not {read!r:.80}"
+        )
+    return start(timeout_s, args, kwargs)
+
+
+def waitable(read: R, start: Callable[..., Any]) -> R:
+    """Return `read`, for which `until` now calls `start` with the timeout, `args` and `kwargs`."""
+    setattr(read, _START, start)
+    return read
+
+
+async def first_true(read: Callable[[bool], Awaitable[R]], waiting: Waiting, timeout_s: float) -> R:
+    """Do the work of `until`. The argument of `read` says whether it may be stale."""
+    end_s = trio.current_time() + timeout_s
+    while True:
+        with trio.move_on_at(end_s + LATE_S) as late:
+            if result := await read(False):
+                return result
+        if late.cancelled_caught:
+            raise Rejected("deadline", "the read got no result in time (is a majority up? See `epaxos status`)")
+        with trio.move_on_at(min(end_s, trio.current_time() + RENEW_S)):
+            async with waiting() as wait:
+                seen = b""
+                while True:
+                    seen = await wait(seen)  # before the read, so that no change is missed
+                    began_s = trio.current_time()
+                    if result := await read(True):
+                        return result
+                    await trio.sleep(max(REST_S, trio.current_time() - began_s))
+        if trio.current_time() >= end_s:
+            raise TimeoutError(f"the result was still {result!r:.40} after {timeout_s:g} s")
+
+
+def waiting_here(running: Running) -> AbstractAsyncContextManager[Wait]:
+    """The `Waiting` of a replica in this process."""
+    return nullcontext(partial(await_change, running))
+
+
+async def await_change(running: Running, seen: bytes) -> bytes:
+    """Return a mark of this replica's state once that may differ from the mark `seen`, and at most after `WAIT_S`.
+
+    A mark has the cursor of the log, and the number of reads that have asked for the time.
+    """
+    began_s, mark = trio.current_time(), seen
+    cursor, _, timed_reads = seen.partition(b" ")
+    with trio.move_on_after(WAIT_S) as scope:
+        while (driver := await running()) is not None:
+            assert isinstance(driver.machine, DescribedMachine)
+            now = b"%d" % driver.engine.applied.cursor, b"%d" % driver.machine.timed_reads
+            mark = b" ".join(now)
+            if now[0] != cursor:
+                break
+            if now[1] != timed_reads:
+                scope.deadline = began_s + POLL_S
+            readers = driver.readers
+            del driver  # a restart must be able to free its state
+            await readers.park()
+    return mark

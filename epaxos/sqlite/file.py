@@ -1,0 +1,189 @@
+"""The database file of a replica. One transaction stays open for many commands, until the log has made them durable.
+
+Only COMMIT checks deferred foreign keys, so each command tries one. It must not succeed, and the *latch* sees to that:
+an attached file that the transaction has written, and that a second connection reads. SQLite checks the keys first,
+and then fails to lock that file. No manual promises this order, so each start tests it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sqlite3
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from epaxos.errors import ConfigError, MachineError, Refused
+from epaxos.sqlite.schema import OWN_TABLE
+from epaxos.sqlite.snapshots import fill
+
+LATCH: Final = f"{OWN_TABLE}_latch"
+OLDEST: Final = (3, 37)
+_OPEN: Final = b"committed by mistake"
+"""The position within the open transaction. No start would trust it."""
+_LOADED: Final = b"loaded"
+"""The position between `load` and the next commit."""
+_SETTINGS: Final = f"""
+    PRAGMA main.page_size = 4096; PRAGMA main.journal_mode = WAL; PRAGMA main.synchronous = NORMAL;
+    PRAGMA main.journal_size_limit = {64 << 20};
+    PRAGMA foreign_keys = ON; PRAGMA recursive_triggers = OFF; PRAGMA trusted_schema = ON; PRAGMA automatic_index = ON;
+    PRAGMA {LATCH}.journal_mode = MEMORY; PRAGMA {LATCH}.synchronous = OFF; PRAGMA {LATCH}.user_version = 1;
+"""
+_LIMITS: Final = {
+    sqlite3.SQLITE_LIMIT_LENGTH: 64 << 20,
+    sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER: 32_766,
+    sqlite3.SQLITE_LIMIT_COLUMN: 2_000,
+    sqlite3.SQLITE_LIMIT_EXPR_DEPTH: 1_000,
+    sqlite3.SQLITE_LIMIT_FUNCTION_ARG: 127,
+}
+"""Builds of SQLite differ in these, and in the settings."""
+_EMPTY: Final = f"""
+    BEGIN;
+    CREATE TABLE {OWN_TABLE} (id INTEGER PRIMARY KEY, value);
+    INSERT INTO {OWN_TABLE} VALUES (0, 0), (1, x'');
+    CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE counted; -- leaves sqlite_sequence
+"""
+
+
+class File:
+    """An open database file."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises ConfigError if it is in use, if it has data that no log has, or if this SQLite will not do."""
+        if sqlite3.sqlite_version_info < OLDEST:
+            raise ConfigError(f"Python has SQLite {sqlite3.sqlite_version} here: install 3.37 or newer")
+        self.path = path
+        self._new = Path(f"{path}-new")
+        with ExitStack() as stack:
+            _create(path)
+            self.db = db = stack.enter_context(closing(_connect(path)))
+            is_new = self._check_owner(path)
+            _create(latch := Path(f"{path}-latch"))
+            try:
+                fcntl.flock(stack.enter_context(latch.open("r+b", buffering=0)), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise ConfigError(f"{path} is in use by another replica: give each its own file") from None
+            os.truncate(latch, 0)  # it is never synced, so a power cut may have damaged it
+            self._new.unlink(missing_ok=True)
+            self._latch = stack.enter_context(closing(_connect(latch)))
+            db.execute(f"ATTACH ? AS {LATCH}", (os.fsencode(latch),))
+            db.executescript(_SETTINGS + (f"{_EMPTY} COMMIT" if is_new else ""))
+            for limit, value in _LIMITS.items():
+                db.setlimit(limit, value)
+            self._test_latch()
+            self.close = stack.pop_all().close
+
+    def _check_owner(self, path: Path) -> bool:
+        """Return True for an empty file. Raises ConfigError for one that no replica has filled."""
+        names = {name for (name,) in self.db.execute("SELECT name FROM sqlite_master")}
+        if names and (OWN_TABLE not in names or (names - {OWN_TABLE, "sqlite_sequence"} and not self._row(1))):
+            raise ConfigError(
+                f"{path} has data that the other replicas lack. Name a new file. To found a cluster on this data, "
+                "restore the backup that `epaxos.save_state` makes of it"
+            )
+        return not names
+
+    def _test_latch(self) -> None:
+        self.begin()
+        self.db.execute(
+            f"CREATE TABLE {LATCH}.test (id PRIMARY KEY, parent REFERENCES test DEFERRABLE INITIALLY DEFERRED)"
+        )
+        self.check_deferred_keys()
+        self.db.execute(f"INSERT INTO {LATCH}.test VALUES (1, 2)")
+        try:
+            self.check_deferred_keys()
+        except Refused:
+            return self.roll_back()
+        raise ConfigError(f"SQLite {sqlite3.sqlite_version} cannot check deferred keys before a commit: use another")
+
+    def _row(self, number: int) -> object:
+        return self.db.execute(f"SELECT value FROM {OWN_TABLE} WHERE id = ?", (number,)).fetchone()[0]
+
+    @property
+    def time_ms(self) -> int:
+        """The time of the last write."""
+        time_ms = self._row(0)
+        assert isinstance(time_ms, int)
+        return time_ms
+
+    def set_time(self, time_ms: int) -> None:
+        """Store the time of a write. That also gives `last_insert_rowid()` and `changes()` one start everywhere."""
+        self.db.execute(f"REPLACE INTO {OWN_TABLE} VALUES (0, ?)", (time_ms,))
+
+    def begin(self) -> None:
+        """Open the transaction, unless it is open."""
+        if not self.db.in_transaction:
+            self._latch.rollback()
+            self.db.execute("BEGIN IMMEDIATE")
+            self.db.execute(f"PRAGMA {LATCH}.user_version = 1")
+            _set_position(self.db, _OPEN)
+            self._latch.execute("BEGIN")
+            self._latch.execute("PRAGMA user_version").fetchall()
+
+    def check_deferred_keys(self) -> None:
+        """Raise Refused if the transaction could not commit now."""
+        try:
+            self.db.execute("COMMIT")
+        except sqlite3.IntegrityError as error:
+            raise Refused(str(error)) from None
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode == sqlite3.SQLITE_BUSY and self.db.in_transaction:
+                return
+            raise
+        raise MachineError("SQLite has committed ahead of the log. Delete its file: the log fills a new one")
+
+    def commit(self, position: bytes) -> None:
+        """End the transaction, with this position in it."""
+        self.begin()
+        _set_position(self.db, position)
+        self._latch.rollback()
+        self.db.execute("COMMIT")
+
+    def roll_back(self) -> None:
+        """Undo all since the last commit."""
+        self.db.rollback()
+        self._latch.rollback()
+
+    def committed(self) -> bytes:
+        """As `DurableStateMachine.committed`."""
+        self.roll_back()
+        if self._row(1) == _LOADED:
+            self.load((), b"")
+        position = self._row(1)
+        assert isinstance(position, bytes)
+        return position
+
+    def load(self, chunks: Iterable[bytes], position: bytes = _LOADED) -> None:
+        """Fill a new file, and copy it over this one in one transaction. So other readers keep their connections."""
+        self.roll_back()
+        try:
+            _create(self._new)
+            with closing(_connect(self._new)) as new:
+                new.executescript(
+                    "PRAGMA page_size = 4096; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
+                    f"PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON; {_EMPTY}"
+                )
+                fill(new, chunks)
+                _set_position(new, position)
+                new.execute("COMMIT")
+                new.backup(self.db)
+        finally:
+            self._new.unlink(missing_ok=True)
+        self.db.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
+
+
+def _create(path: Path) -> None:
+    """SQLite would let all users of the host read a new file."""
+    if not path.exists():  # closing a descriptor would release the locks that this process has on the file
+        path.touch(0o600)
+
+
+def _connect(path: Path) -> sqlite3.Connection:
+    """No statement is cached, since only preparing one shows it to the authorizer."""
+    return sqlite3.connect(path, isolation_level=None, timeout=0, cached_statements=0, check_same_thread=False)
+
+
+def _set_position(db: sqlite3.Connection, position: bytes) -> None:
+    db.execute(f"UPDATE {OWN_TABLE} SET value = ? WHERE id = 1", (position,))

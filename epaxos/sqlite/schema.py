@@ -1,0 +1,142 @@
+"""What the machine needs to know about the tables of a database, read from `sqlite_master`."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Iterator
+from functools import cached_property
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+OWN_TABLE: Final = "_epaxos"
+"""Its row 0 has the time of the last write, and its row 1 the position in the log."""
+ROWID_MAX: Final = 2**63 - 2**32
+"""After the largest rowid SQLite draws random ones, or reports a full disk. So no row may come near it."""
+
+_FTS4: Final = ("content", "docsize", "segdir", "segments", "stat")
+_RTREE: Final = ("node", "parent", "rowid")
+MODULES: Final = {
+    "fts5": ("config", "content", "data", "docsize", "idx"),
+    "fts5vocab": (),
+    "fts3": _FTS4,
+    "fts4": _FTS4,
+    "rtree": _RTREE,
+    "rtree_i32": _RTREE,
+}
+"""The kinds of virtual tables, each with the suffixes of its *inner tables*."""
+
+_TOKEN: Final = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*'?|"[^"]*"?|`[^`]*`?|\[[^]]*]?|\w[\w$]*|\S)""", re.DOTALL
+)
+_EXTERNAL: Final = re.compile(r"""\bcontent\s*=\s*+(?!''|"")""", re.IGNORECASE)
+
+
+def quoted(name: str) -> str:
+    """Return a name as SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def tokens(sql: str) -> Iterator[str]:
+    """Yield the words, signs and quoted parts of a statement in lower case, without its comments."""
+    return (found[1].lower() for found in _TOKEN.finditer(sql) if found[1])
+
+
+def stored_calls(sql: str) -> set[str]:
+    """Return the functions whose results a statement makes part of an index or of a generated column."""
+    words = list(tokens(sql))
+    if "index" in words[1:3]:
+        depth = 1
+    elif words[1:2] == ["table"]:
+        depth = 0
+    else:
+        return set()
+    found = set()
+    for before, word in pairwise(words):
+        if word == "(" and (depth or before == "as"):
+            depth += 1
+            found.add(before.strip('"`[]'))
+        elif word == ")" and depth:
+            depth -= 1
+    return found
+
+
+class Object(NamedTuple):
+    """A row of `sqlite_master`."""
+
+    type: str
+    name: str
+    sql: str
+
+    @property
+    def module(self) -> str:
+        """The module of a virtual table, or an empty text."""
+        if not self.sql.startswith("CREATE VIRTUAL"):
+            return ""
+        words = tokens(self.sql)
+        return next(next(words).strip("'\"`[]") for word in words if word == "using")
+
+
+class Schema:
+    """The schema of one moment. SQLite's own mark of inner tables will not do: it depends on the connection's past."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+        rows = db.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")
+        self.objects = [each for each in map(Object._make, rows) if each.name != OWN_TABLE]
+        """In the order of their creation, which decides plans and the order in which triggers fire."""
+        self.tables = {each.name: each for each in self.objects if each.type == "table"}
+        self.virtual = {name: self._inner_of(table) for name, table in self.tables.items() if table.module}
+        """The inner tables of each virtual table."""
+        self.inner = {name for names in self.virtual.values() for name in names}
+        self._rowids: dict[str, str | None] = {}
+
+    def _inner_of(self, table: Object) -> list[str]:
+        suffixes = (
+            each for each in MODULES.get(table.module, ()) if each != "content" or not _EXTERNAL.search(table.sql)
+        )
+        return [name for each in suffixes if (name := f"{table.name}_{each}") in self.tables]
+
+    @cached_property
+    def stored_calls(self) -> set[str]:
+        """See `stored_calls`."""
+        return {name for each in self.objects for name in stored_calls(each.sql)}
+
+    def rowid(self, table: str) -> str | None:
+        """Return a name for the rowid of a table: None if it has none, and empty if its columns have taken all."""
+        if table not in self._rowids:
+            columns = {name.lower() for (name,) in self._ask("SELECT name FROM pragma_table_xinfo(?)", table)}
+            free = next((name for name in ("rowid", "_rowid_", "oid") if name not in columns), "")
+            self._rowids[table] = None if self._ask("SELECT 1 FROM pragma_table_list(?) WHERE wr", table) else free
+        return self._rowids[table]
+
+    def rowid_fault(self, table: str) -> str:
+        """Return why replicas could not agree on the next rowid of a table, or an empty text."""
+        if table in self.virtual:
+            return next(filter(None, map(self.rowid_fault, self.virtual[table])), "")
+        if (rowid := self.rowid(table)) == "":
+            return f"{table} has the columns rowid, _rowid_ and oid, which hide its rowid: rename one"
+        column = "max(rowid, ifnull(seq, 0))" if table == "sqlite_sequence" else rowid
+        is_near = column and self._ask(f"SELECT 1 FROM {quoted(table)} WHERE {column} >= ? LIMIT 1", ROWID_MAX)
+        return f"a rowid of {table} is too near to the largest, after which SQLite draws random ones" if is_near else ""
+
+    def children(self, table: str) -> list[tuple[str, str]]:
+        """Return the other tables with a foreign key to this one, each with its ON DELETE."""
+        return self._ask(
+            "SELECT m.name, k.on_delete FROM main.sqlite_master m, pragma_foreign_key_list(m.name) k "
+            "WHERE m.type = 'table' AND m.name != ?1 AND k.[table] = ?1 COLLATE NOCASE ORDER BY 1",
+            table,
+        )
+
+    def broken_key(self) -> str:
+        """Return a foreign key that some row violates, or an empty text. It reads all rows with such a key."""
+        try:
+            row = self._db.execute("PRAGMA main.foreign_key_check").fetchone()
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+                raise
+            return str(error)  # a key names no unique column
+        return f"FOREIGN KEY constraint failed: a row of {row[0]} has no parent in {row[2]}" if row else ""
+
+    def _ask(self, sql: str, value: object) -> list[Any]:
+        return self._db.execute(sql, (value,)).fetchall()

@@ -1,0 +1,187 @@
+"""The snapshot of a database: its rows with their rowids, and its schema in the order of creation.
+
+A chunk is the CBOR array `[sql, rows]`. The statement runs once for each row, or once if `rows` is null. Pages would be
+quicker to copy, but replicas with equal rows have different pages, and could not compare them.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, Final
+
+import cbor2
+
+from epaxos.errors import ConfigError
+from epaxos.machines.interface import FrozenChunks
+from epaxos.machines.spool import spooled
+from epaxos.sqlite.schema import MODULES, OWN_TABLE, Schema, quoted
+
+CHUNK_BYTES: Final = 1 << 16
+Dump = Iterator[tuple[bool, bytes]]
+"""Yields chunks, each after whether replicas compare it."""
+
+
+class View(FrozenChunks):
+    """A dump, whose source is closed when it has been read or given up."""
+
+    def __init__(self, dump: Dump, close: Callable[[], None]) -> None:
+        super().__init__(())
+        self._dump = dump
+        self.close = weakref.finalize(self, close)
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            for is_compared, chunk in self._dump:
+                if is_compared:
+                    self._hash.update(chunk)
+                yield chunk
+        finally:
+            self.close()
+
+
+def copied_view(db: sqlite3.Connection, directory: Path) -> View:
+    """Return what a connection sees now, by way of a file in `directory`. That needs no commit."""
+    copy = spooled((bytes([is_compared]) + chunk for is_compared, chunk in dump(db)), directory)
+    return View(((bool(each[0]), each[1:]) for each in copy), lambda: None)
+
+
+def committed_view(path: Path) -> View:
+    """Return what a file has committed by now."""
+    reader = _reader(path)
+    return View(dump(reader), reader.close)
+
+
+def foreign_view(path: Path) -> View:
+    """As `committed_view`, for a file that no replica has written. Raises ConfigError if none could."""
+    with ExitStack() as stack:
+        try:
+            reader = stack.enter_context(closing(_reader(path)))
+            why = next(filter(None, _faults(Schema(reader))), "")
+        except sqlite3.Error as error:
+            why = str(error)
+        if why:
+            raise ConfigError(f"{path} cannot be replicated: {why}")
+        return View(dump(reader), stack.pop_all().close)
+
+
+def _reader(path: Path) -> sqlite3.Connection:
+    reader = sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False)
+    try:
+        reader.execute("BEGIN")
+        reader.execute("SELECT count(*) FROM sqlite_master").fetchall()  # a transaction begins with its first read
+    except sqlite3.Error:
+        reader.close()
+        raise
+    return reader
+
+
+def _faults(schema: Schema) -> Iterator[str]:
+    with closing(sqlite3.connect(":memory:")) as empty:
+        for each in sorted(schema.objects, key=lambda each: (each.type != "table", each.module)):
+            if each.module not in ("", *MODULES):
+                yield f"{each.name} is a virtual table of {each.module}, and not of {', '.join(MODULES)}"
+            try:
+                if not each.name.startswith("sqlite_") and each.name not in schema.inner:
+                    empty.execute(each.sql)
+            except sqlite3.OperationalError as error:  # it needs a function or a collation of the old program
+                yield f"{each.name}: {error}"
+    yield schema.broken_key()  # SQLite only counts violations, so mending an old one would excuse a new one
+    yield from map(schema.rowid_fault, schema.tables)
+
+
+def fill(db: sqlite3.Connection, chunks: Iterable[bytes]) -> None:
+    """Give an empty database the content of a snapshot."""
+    for sql, rows in map(cbor2.loads, chunks):
+        if rows is None:
+            db.execute(sql)
+        else:
+            db.executemany(sql, rows)
+
+
+def dump(db: sqlite3.Connection) -> Dump:
+    """Yield the chunks of a database that does not change meanwhile.
+
+    Of the inner tables only `_content` is compared, since the others depend on SQLite's version.
+    """
+    schema = Schema(db)
+    has_time = db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (OWN_TABLE,)).fetchall()
+    ((time_ms,),) = db.execute(f"SELECT value FROM {OWN_TABLE} WHERE id = 0" if has_time else "SELECT 0")
+    ((user_version,),) = db.execute("PRAGMA main.user_version")
+    yield True, _statement(f"REPLACE INTO {OWN_TABLE} VALUES (0, {time_ms:d})")
+    yield True, _statement(f"PRAGMA user_version = {user_version:d}")
+    for name, table in schema.tables.items():
+        if not name.startswith("sqlite_") and name not in schema.inner and name not in schema.virtual:
+            yield True, _statement(table.sql)
+            yield from ((True, chunk) for chunk in _rows(db, schema, name))
+    for name, inner in schema.virtual.items():
+        yield True, _statement(schema.tables[name].sql)
+        for each in inner:  # FTS3 creates one of them late
+            yield False, _statement(schema.tables[each].sql.replace("TABLE", "TABLE IF NOT EXISTS", 1))
+            yield from ((each.endswith("_content"), chunk) for chunk in _replaced(db, schema, each))
+    if "sqlite_stat1" in schema.tables:
+        yield True, _statement("ANALYZE sqlite_master")  # the only way to create it
+    for name in ("sqlite_sequence", "sqlite_stat1"):
+        if name in schema.tables:
+            yield from ((True, chunk) for chunk in _replaced(db, schema, name))
+    yield from ((True, _statement(each.sql)) for each in schema.objects if each.type != "table")
+
+
+def _statement(sql: str) -> bytes:
+    return cbor2.dumps([sql, None])
+
+
+def _replaced(db: sqlite3.Connection, schema: Schema, table: str) -> Iterator[bytes]:
+    yield _statement(f"DELETE FROM {quoted(table)}")
+    yield from _rows(db, schema, table)
+
+
+class _Undecodable(bytes):
+    """Text that is no UTF-8, which SQLite keeps as it is."""
+
+
+def _text(data: bytes) -> str | _Undecodable:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return _Undecodable(data)
+
+
+def _rows(db: sqlite3.Connection, schema: Schema, table: str) -> Iterator[bytes]:
+    found = db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE NOT hidden", (table,))
+    columns = [quoted(name) for (name,) in found]
+    if order := schema.rowid(table):
+        columns.insert(0, order)
+    else:
+        found = db.execute("SELECT name, coll, desc FROM pragma_index_xinfo(?) WHERE key", (table,))
+        order = ",".join(f"{quoted(name)} COLLATE {quoted(how)} {'DESC' * is_down}" for name, how, is_down in found)
+
+    def chunk(rows: list[Any]) -> bytes:
+        places = ",".join("CAST(? AS TEXT)" if type(value) is _Undecodable else "?" for value in rows[0])
+        return cbor2.dumps([f"INSERT INTO {quoted(table)} ({','.join(columns)}) VALUES ({places})", rows])
+
+    cursor = db.execute(f"SELECT {','.join(columns)} FROM {quoted(table)} ORDER BY {order}")
+    while True:
+        rows, size, odd = [], 0, None
+        db.text_factory = _text
+        try:
+            for row in cursor:
+                if _Undecodable in map(type, row):
+                    odd = row
+                    break
+                rows.append(row)
+                if (size := size + size_of(row)) >= CHUNK_BYTES:
+                    break
+        finally:
+            db.text_factory = str
+        if not rows and odd is None:
+            return
+        yield from (chunk(each) for each in (rows, odd and [odd]) if each)
+
+
+def size_of(row: tuple[Any, ...]) -> int:
+    """Estimate the memory that a row takes. Every replica comes to the same number."""
+    return 32 * len(row) + sum([len(value) for value in row if type(value) is str or type(value) is bytes])
