@@ -1,4 +1,4 @@
-"""One process of `examples/scheduler.py` under load: `python scheduler_load.py NAME`, beside a `scheduler.py`.
+"""One process of the scheduler of 0.3.0 under load: `python scheduler_load.py NAME`, beside a `scheduler.py`.
 
 It prints each thing that happens to it, and obeys the lines `stop`, `drain` and `sweep` on stdin.
 """
