@@ -4,11 +4,13 @@ One pass over the source copies, and a second one compares. A dry run is the sec
 is no fault. A last pass, over the cluster, finds keys that the source does not have. No pass keeps a list of the keys.
 
 Most keys are short strings. The two commands that ask for the head and the expiry time of a key tell all about those,
-and SET or MSET writes them. `KeyWriter` writes the others, each whole or not at all.
+and SET or MSET writes them. `KeyWriter` and `import_large.py` write the others, each whole or not at all.
 """
 
 from __future__ import annotations
 
+import json
+import os
 import re
 import time
 from collections import Counter
@@ -20,6 +22,8 @@ import hiredis
 import trio
 
 from epaxos.cli.backup import working
+from epaxos.cli.import_checks import Checks, calls_of, numbers_of
+from epaxos.cli.import_large import Large, write_large
 from epaxos.cli.redis_connection import Connection, Source, connect_to_replica, is_error
 from epaxos.cli.redis_values import (
     LENGTH,
@@ -30,9 +34,11 @@ from epaxos.cli.redis_values import (
     is_small,
     pages,
     reading,
+    size_of,
     stream_digest,
 )
-from epaxos.cli.restore_keys import IN_FLIGHT, NAMED_MAX, TEMPORARY, Key, KeyWriter
+from epaxos.cli.restore_keys import IN_FLIGHT, NAMED_MAX, TEMPORARY, Key, KeyWriter, temporary_name
+from epaxos.cli.status import gather
 from epaxos.client.link import encode
 from epaxos.client.login import Identity
 from epaxos.config import Config
@@ -56,6 +62,8 @@ HEAD_BYTES: Final = 2_048
 """A string that is shorter is read with the first question about its key."""
 EXPIRING_MS: Final = 1_000
 """A key that expires within this time may be missing on one side: the sides are not read at the same moment."""
+SCRIPTED_WRITES: Final = 8
+"""A key with more commands, such as a stream, is written without a script: too few of them would share one."""
 _SHOW_EVERY_S: Final = 0.25
 _KEPT_BITS: Final = 1 << 26
 _HEAD: Final = b"*4\r\n$8\r\nGETRANGE\r\n$%%d\r\n%%b\r\n$1\r\n0\r\n$4\r\n%d\r\n" % (HEAD_BYTES - 1)
@@ -103,6 +111,7 @@ class KeyImport(KeyWriter):
         self.counts = Counter(dict.fromkeys(REASONS, 0))
         self.named: dict[str, list[str]] = {reason: [] for reason in REASONS}
         """The first keys with each reason."""
+        self.checks = Checks()
         self._source, self._config, self._choices, self._console = source, config, choices, console
         self._has_field_ttls = False
         self._kept = bytearray(_KEPT_BITS // 8)
@@ -110,7 +119,7 @@ class KeyImport(KeyWriter):
 
     async def run(self, total: int) -> None:
         """Copy and compare. The source has about `total` keys."""
-        self._has_field_ttls = (await self._source.ask("COMMAND", "INFO", "HPEXPIRETIME")) != [None]
+        self._has_field_ttls = await _knows(self._source, "HPEXPIRETIME")
         async with self._client:
             await self._learn_limits()
             if not self._dry_run:
@@ -176,38 +185,43 @@ class KeyImport(KeyWriter):
                 others.append((key, expiry_ms))
         yield strings, []
         kinds = await self._source.pipeline([encode(("TYPE", key)) for key, _ in others])
-        sizes = await self._source.pipeline([encode(("MEMORY", "USAGE", key)) for key, _ in others])
+        held = []
+        for (key, expiry_ms), kind in zip(others, kinds, strict=True):
+            if kind in LENGTH:
+                held.append((key, expiry_ms, kind))
+            elif kind != b"none":
+                refuse(key, "type")
+        lengths = await self._source.pipeline([encode((LENGTH[kind], key)) for key, _, kind in held])
+        usages = await self._source.exchange([encode(("MEMORY", "USAGE", key)) for key, _, _ in held])
         part: list[_Found] = []
         part_bytes = 0
-        for (key, expiry_ms), kind, size in zip(others, kinds, sizes, strict=True):
-            if kind == b"none" or size is None:
+        for (key, expiry_ms, kind), length, usage in zip(held, lengths, usages, strict=True):
+            if usage is None:
                 continue
-            if kind not in LENGTH:
-                refuse(key, "type")
-                continue
+            size = 0 if is_error(length) else size_of(kind, length, usage)
             is_whole = is_small(kind, size)
-            part.append(_Found(key, expiry_ms, kind, 0, [] if is_whole else None))
+            part.append(_Found(key, expiry_ms, kind, length, [] if is_whole else None))
             if (part_bytes := part_bytes + size * is_whole) >= PAGE_BYTES:
                 yield [], await self._with_values(part, refuse)
                 part, part_bytes = [], 0
         yield [], await self._with_values(part, refuse)
 
     async def _with_values(self, part: list[_Found], refuse: Callable[[bytes, str], None]) -> list[_Found]:
-        """Return the keys with their lengths, and the small ones with their commands."""
+        """Return the keys, the small ones with their commands."""
         small = [each for each in part if each.writes is not None]
-        lengths = await self._source.pipeline([encode((LENGTH[each.kind], each.key)) for each in part])
         values = iter(await self._source.pipeline([reading(each.kind, each.key) for each in small]))
         found = []
-        for each, length in zip(part, lengths, strict=True):
+        for each in part:
             value = None if each.writes is None else next(values)
-            if is_error(length) or is_error(value) or (each.writes is not None and not value):
-                refuse(each.key, "changed")
-            elif each.kind == b"string" and length > MAX_VALUE_BYTES:
+            if is_error(each.length) or is_error(value) or (each.writes is not None and not value):
+                if not _is_expiring(each.expiry_ms):
+                    refuse(each.key, "changed")
+            elif each.kind == b"string" and each.length > MAX_VALUE_BYTES:
                 refuse(each.key, "too_large")
             else:
                 try:
                     writes = value and building(each.kind, value, self._limits.value_bytes)
-                    found.append(each._replace(length=length, writes=writes))
+                    found.append(each._replace(writes=writes))
                 except NotCopied as error:
                     refuse(each.key, str(error))
         for key in (expiring := await self._with_field_ttls((each.key, each.writes or ()) for each in found)):
@@ -243,19 +257,37 @@ class KeyImport(KeyWriter):
         prefix, mode = self._choices.prefix, "overwrite" if self._choices.replace else "keep"
         async with aclosing(self._read(keys, lambda key, reason: None)) as parts:
             async for strings, others in parts:
-                scripted = []
+                scripted, large = [], []
                 for key, expiry_ms, _, _, writes in others:
-                    if writes is None:
-                        scripted.append(Key(prefix + key, mode, None, max(expiry_ms, 0)))
+                    name, ends_ms = prefix + key, max(expiry_ms, 0)
+                    if writes is None:  # one at a time, or the first would expire while later ones are built
+                        await self._copy_large(cluster, [Large(name, temporary_name(name), ends_ms, None)], mode)
                     elif len(writes) == 1 and writes[0].name == "SET":
                         strings.append((key, writes[0].arguments[0], expiry_ms))
+                    elif len(writes) <= SCRIPTED_WRITES and (small := self._key(name, mode, writes, ends_ms)).writes:
+                        scripted.append(small)
                     else:
-                        scripted.append(self._key(prefix + key, mode, writes, max(expiry_ms, 0)))
+                        large.append(Large(name, temporary_name(name), ends_ms, writes))
+                await self._copy_large(cluster, large, mode)
                 for key, _, expiry_ms in await self._set(cluster, await self._set_many(cluster, strings)):
                     scripted.append(Key(prefix + key, mode, None, max(expiry_ms, 0)))
-                for request in self._requests(scripted):
-                    with suppress(NotCopied):
-                        await self._send(request)
+                await self._send_all(scripted)
+
+    async def _copy_large(self, cluster: Connection, keys: list[Large], mode: str) -> None:
+        outcomes: dict[bytes, str] = {}
+        try:
+            outcomes = await write_large(cluster, keys, self._pieces, replace=self._choices.replace)
+        finally:
+            left = [key for key in keys if key.name not in outcomes]
+            await self._clean_up([key.temporary for key in left])
+        for name, outcome in outcomes.items():
+            self._note(name, outcome)
+        await self._send_all([Key(key.name, mode, None, key.expiry_ms) for key in left])
+
+    async def _send_all(self, keys: list[Key]) -> None:
+        for request in self._requests(keys):
+            with suppress(NotCopied):
+                await self._send(request)
 
     async def _set_many(self, cluster: Connection, strings: list[_String]) -> list[_String]:
         """Write strings without a TTL in groups, which costs a replica far less. Return those that are left."""
@@ -304,6 +336,8 @@ class KeyImport(KeyWriter):
                 for (key, value, expiry_ms), head, their_ms in zip(strings, *theirs, strict=True):
                     if value != head or expiry_ms != their_ms:
                         self._differs(key, expiry_ms, their_ms)
+                    if their_ms == _NO_KEY:
+                        self.checks.add_key(b"string", prefix + key, len(value))
                 await self._compare_others(cluster, others)
 
     async def _compare_others(self, cluster: Connection, others: list[_Found]) -> None:
@@ -317,9 +351,14 @@ class KeyImport(KeyWriter):
         for each, questions in zip(others, asking, strict=True):
             their_ms, length = next(replies), next(replies)
             is_equal = questions.are_right(replies) and (their_ms, length) == (each.expiry_ms, each.length)
+            if is_new := their_ms == _NO_KEY:
+                self.checks.add_key(each.kind, self._choices.prefix + each.key, each.length)
+                self.checks.add_elements(each.kind, each.writes or ())
+            if each.kind == b"string" and each.length > self._limits.value_bytes:
+                self.checks.add_long(each.key)
             try:
                 if each.writes is None:
-                    is_equal = await self._compare_large(cluster, each, is_equal)
+                    is_equal = await self._compare_large(cluster, each, is_equal, is_new=is_new)
                 elif not is_equal:
                     self._check_sizes(each.key, each.writes)
             except NotCopied as error:
@@ -329,7 +368,7 @@ class KeyImport(KeyWriter):
                 if not is_equal:
                     self._differs(each.key, each.expiry_ms, their_ms)
 
-    async def _compare_large(self, cluster: Connection, found: _Found, is_equal: bool) -> bool:
+    async def _compare_large(self, cluster: Connection, found: _Found, is_equal: bool, *, is_new: bool) -> bool:
         """Return True if the pages are equal too. It reads all of them, and raises NotCopied if one gives a reason."""
         name = self._choices.prefix + found.key
         if is_equal and found.kind == b"stream":
@@ -344,6 +383,8 @@ class KeyImport(KeyWriter):
                     is_equal = questions.are_right(iter(await cluster.pipeline(questions.about(found.kind, writes))))
                 if not is_equal:
                     self._check_sizes(found.key, writes)
+                if is_new:
+                    self.checks.add_elements(found.kind, writes)
         return is_equal
 
     def _check_sizes(self, key: bytes, writes: Iterable[Write]) -> None:
@@ -403,8 +444,14 @@ def _is_expiring(expiry_ms: int) -> bool:
     return 0 < expiry_ms <= time.time() * 1_000 + EXPIRING_MS
 
 
+async def _knows(server: Connection, command: str) -> bool:
+    """Send a command without its arguments. Some hosted servers lack COMMAND."""
+    (reply,) = await server.exchange([encode((command,))])
+    return not str(reply).startswith("ERR unknown command")
+
+
 async def _info(server: Connection) -> dict[str, str]:
-    lines = (await server.ask("INFO")).decode(errors="replace").splitlines()
+    lines = (await server.ask("INFO", "all")).decode(errors="replace").splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
@@ -425,7 +472,7 @@ async def _enter(server: Connection, source: Source) -> dict[str, str]:
         )
     if info.get("master_link_status") == "down":
         raise Refused("the source is a replica that has no link to its master, so it may lack keys")
-    if await server.ask("COMMAND", "INFO", "PEXPIRETIME") == [None]:
+    if not await _knows(server, "PEXPIRETIME"):
         raise ConfigError("the source is older than Redis 7.0. Start a newer one with --replicaof, and import from it")
     if source.database:
         await server.ask("SELECT", source.database)
@@ -436,7 +483,21 @@ def _was_written(before: dict[str, str], after: dict[str, str]) -> bool:
     """True if the server has counted a write. A save sets that count back."""
     has_saved = before.get("rdb_last_save_time") != after.get("rdb_last_save_time")
     count = "rdb_changes_since_last_save"
-    return int(after.get(count, 0)) > (0 if has_saved else int(before.get(count, 0)))
+    changes = int(after.get(count, 0)) - (0 if has_saved else int(before.get(count, 0)))
+    if after.get("role") == "slave" and _lasting_keys(before) == _lasting_keys(after):
+        then, now = calls_of(before), calls_of(after)  # its master sends a deletion for each key that expires
+        changes -= sum(now.get(name, 0) - then.get(name, 0) for name in ("del", "unlink"))
+    return changes > 0
+
+
+def _lasting_keys(info: dict[str, str]) -> int:
+    """Return the number of keys without a TTL."""
+    counts = (numbers_of(info[name]) for name in _databases(info))
+    return sum(int(each["keys"]) - int(each["expires"]) for each in counts)
+
+
+def _databases(info: dict[str, str]) -> list[str]:
+    return [name for name in info if re.fullmatch(r"db\d+", name)]
 
 
 async def _run(source: Source, config: Config, at: str | None, choices: Choices, console: Console) -> int:
@@ -446,20 +507,32 @@ async def _run(source: Source, config: Config, at: str | None, choices: Choices,
         try:
             await keys.run(await server.ask("DBSIZE"))
             after = await _info(server)
+            if choices.dry_run:
+                await keys.checks.look_at_source(server, before)
+                keys.checks.look_at_cluster(await gather(config, None))
         except BaseException:
             if keys.copied:
                 console.warn(f"stopped after {keys.copied:,} keys were copied. No key is half written: run this again")
             raise
     unequal, was_written = keys.counts.total(), _was_written(before, after)
-    others = [name for name in after if re.fullmatch(r"db\d+", name) and name != f"db{source.database}"]
+    others = [name for name in _databases(after) if name != f"db{source.database}"]
     # The server counts writes to all keys. If it has others, only the comparison can tell whether ours were written.
     is_outdated = was_written and not (others or choices.match != b"*" or choices.dry_run)
     copied = f"{unequal:,} would not be" if choices.dry_run else f"{keys.copied:,} copied, {unequal:,} not"
-    report = {"keys": keys.keys, "copied": keys.copied, **keys.counts, "source_written": was_written}
+    report: dict[str, Any] = {"keys": keys.keys, "copied": keys.copied, **keys.counts, "source_written": was_written}
+    if choices.dry_run:
+        report |= keys.checks.report()
     console.result(
         report | {"dry_run": choices.dry_run, "names": keys.named},
         f"keys of the source: {keys.keys:,}; {copied} equal",
     )
+    for line in keys.checks.warnings() if choices.dry_run else ():
+        console.warn(line)
+    if choices.prefix:
+        console.warn(
+            "FLUSHDB deletes the keys of all prefixes, and Django's cache.clear() sends it. It is refused if each "
+            f"program has a [[user]] with its own: prefixes = [{json.dumps(os.fsdecode(choices.prefix))}]"
+        )
     if was_written:
         advice = " before the import" if choices.dry_run else ", and import with --replace"
         console.warn(f"the source was written to meanwhile. Stop its writers{advice}")
@@ -467,7 +540,7 @@ async def _run(source: Source, config: Config, at: str | None, choices: Choices,
         console.warn(f"the source also has keys in {', '.join(others)}. Import each with /N in the URL, and a --prefix")
     if not keys.keys:
         console.warn("the source has no such key. Check the database in the URL, and --match")
-    return EXIT_FAILED if unequal or is_outdated or not keys.keys else EXIT_DONE
+    return EXIT_FAILED if unequal or is_outdated or not keys.keys or not keys.checks.fits else EXIT_DONE
 
 
 def run(source: Source, config: Config, at: str | None, choices: Choices, console: Console) -> int:

@@ -57,14 +57,14 @@ class Connection:
 
     async def log_in(self, *login: Word) -> None:
         """Send AUTH. Raises Refused without the server's text: one that lacks the command repeats its arguments."""
-        (reply,) = await self._exchange([encode(("AUTH", *login))])
+        (reply,) = await self.exchange([encode(("AUTH", *login))])
         if is_error(reply):
             why = "WRONGPASS" if str(reply).startswith("WRONGPASS") else "it may have no password, or no command AUTH"
             raise Refused(f"{self._name} refuses the login ({why}): check the user and the password of the URL")
 
     async def pipeline(self, commands: Sequence[bytes]) -> list[Any]:
         """Return the replies to encoded commands. Those for which a replica was too busy are sent again."""
-        replies, end_s = await self._exchange(commands), trio.current_time() + SILENCE_S
+        replies, end_s = await self.exchange(commands), trio.current_time() + SILENCE_S
         while hiredis.ReplyError in set(map(type, replies)):
             errors = {at: each for at, each in enumerate(replies) if is_error(each)}
             if not (errors := {at: each for at, each in errors.items() if not str(each).startswith(_OF_A_KEY)}):
@@ -74,11 +74,13 @@ class Connection:
                 if not (isinstance(error, Rejected) and error.reason == "busy" and trio.current_time() < end_s):
                     raise error
             await trio.sleep(_PAUSE_S)
-            for at, reply in zip(errors, await self._exchange([commands[at] for at in errors]), strict=True):
+            for at, reply in zip(errors, await self.exchange([commands[at] for at in errors]), strict=True):
                 replies[at] = reply
         return replies
 
-    async def _exchange(self, commands: Sequence[bytes]) -> list[Any]:
+    async def exchange(self, commands: Sequence[bytes]) -> list[Any]:
+        """Send encoded commands once, and return their replies, with any errors among them."""
+
         async def send() -> None:
             with suppress(trio.BrokenResourceError):  # the receiver reports it
                 await self._stream.send_all(b"".join(commands))

@@ -19,7 +19,7 @@ from epaxos.kv.keyspace.stream import MAX_ID, Pending, Stream
 from epaxos.kv.rebuild import EMPTY_STREAM, Write, adding, after_entries, pending_ids, writes_of
 
 PAGE_BYTES: Final = 1 << 20
-_PAGE_ELEMENTS_MAX: Final = 1_024
+_PAGE_ELEMENTS_MAX: Final = 4_096
 LENGTH: Final = {
     b"string": "STRLEN",
     b"list": "LLEN",
@@ -40,6 +40,8 @@ _WHOLE: Final[dict[bytes, tuple[str, *tuple[Word, ...]]]] = {
 """The command that reads a small value, without its key."""
 _SMALL_STREAM_BYTES: Final = 1 << 16
 """Less than for other types, since Redis packs a stream far tighter than it sends it."""
+_ELEMENT_BYTES: Final = 1_024
+"""The size that is assumed for an element, where a server does not tell."""
 _SCAN: Final = {b"hash": "HSCAN", b"set": "SSCAN", b"zset": "ZSCAN"}
 
 
@@ -47,8 +49,13 @@ class NotCopied(Exception):
     """A key cannot be copied. The message is its reason in the report."""
 
 
+def size_of(kind: bytes, length: int, usage: object) -> int:
+    """Return about the bytes of a value. `usage` is the reply to MEMORY USAGE, which some hosted servers lack."""
+    return length if kind == b"string" else usage if isinstance(usage, int) else length * _ELEMENT_BYTES
+
+
 def is_small(kind: bytes, memory_bytes: int) -> bool:
-    """True if a value with this MEMORY USAGE is read whole, in one pipeline with others."""
+    """True if a value of this size is read whole, in one pipeline with others."""
     return memory_bytes <= (_SMALL_STREAM_BYTES if kind == b"stream" else PAGE_BYTES)
 
 
@@ -72,12 +79,25 @@ def building(kind: bytes, reply: Any, most_bytes: int) -> list[Write]:
 
 
 async def pages(server: Connection, key: bytes, kind: bytes, most_bytes: int) -> AsyncGenerator[list[Write]]:
-    """Yield the commands that build a value. Raises NotCopied if it has vanished or has another type."""
-    if kind == b"stream":
-        async with aclosing(_stream_pages(server, key)) as of_stream:
-            async for writes in of_stream:
-                yield writes
-        return
+    """Yield the commands that build a value. Raises NotCopied if it has vanished or has another type.
+
+    Each page costs a round trip to the cluster, so it joins the short ones that the server sends.
+    """
+    page: list[Write] = []
+    size_bytes = 0
+    reader = _stream_pages(server, key) if kind == b"stream" else _other_pages(server, key, kind, most_bytes)
+    async with aclosing(reader):
+        async for writes in reader:
+            page += writes
+            size_bytes += sum(len(word) + 1 for write in writes for word in write.arguments)
+            if size_bytes >= PAGE_BYTES:
+                yield page
+                page, size_bytes = [], 0
+    if page:
+        yield page
+
+
+async def _other_pages(server: Connection, key: bytes, kind: bytes, most_bytes: int) -> AsyncGenerator[list[Write]]:
     at, count, is_empty = 0, 1, True
     while True:
         if kind == b"string":

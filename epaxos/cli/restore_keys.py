@@ -239,7 +239,7 @@ class KeyWriter(ABC):
 
         The rename is no script: that would copy the value to be able to undo itself, and fail for millions of elements.
         """
-        execute, temporary = self._client.execute, _temporary_name(key.name)
+        execute, temporary = self._client.execute, temporary_name(key.name)
 
         async def judge() -> str:
             return (await self._run_script([key], is_real=False))[0]
@@ -274,8 +274,13 @@ class KeyWriter(ABC):
                     raise deleted from None
             return outcome
         finally:
+            await self._clean_up([temporary])
+
+    async def _clean_up(self, temporaries: Sequence[bytes]) -> None:
+        """Delete temporary keys, also after an interruption. They expire if that fails."""
+        if temporaries:
             with trio.move_on_after(CLEAN_UP_S, shield=True), suppress(EpaxosError):
-                await execute("DEL", temporary)
+                await self._client.execute("DEL", *temporaries)
 
     def _check_size(self, command: Sequence[bytes]) -> None:
         """Raise the Rejected that the cluster would. A dry run cannot ask it without a write."""
@@ -322,7 +327,7 @@ class KeyRestore(KeyWriter):
         async with self._client, trio.open_nursery() as nursery:
             if self.names:  # a script would not say which role it lacks
                 with suppress(Rejected):
-                    await self._client.execute("DEL", _temporary_name(self.names[0]))
+                    await self._client.execute("DEL", temporary_name(self.names[0]))
             await self._learn_limits()
             requests = self._requests(self._keys())
             for _ in range(IN_FLIGHT):
@@ -396,7 +401,7 @@ def _cost(writes: Sequence[Write] | None, key: bytes = b"") -> int:
     return 2 * len(key) + (sum(1_000 + sum(32 + len(each) for each in write.arguments) for write in writes) or 1_000)
 
 
-def _temporary_name(key: bytes) -> bytes:
+def temporary_name(key: bytes) -> bytes:
     """Return a name that no key has. A user that may write the key may write this one too."""
     return b"%b.restoring-%b" % (key[:PREFIX_BYTES_MAX], secrets.token_hex(8).encode())
 

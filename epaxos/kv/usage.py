@@ -28,10 +28,15 @@ def usage(key: bytes, value: Value, samples: int) -> int:
     """Return the bytes of a key and its value. The first `samples` elements stand for all, and 0 means the most."""
     if isinstance(value, String):
         return _STRING_BYTES + len(key) + len(value)
-    key_bytes, element_bytes = _OVERHEAD[type(value)]
     count = len(value.entries if isinstance(value, Stream) else value)
     sizes = list(islice(_sizes(value), min(samples or SAMPLES_MAX, SAMPLES_MAX)))
-    return key_bytes + len(key) + count * element_bytes + count * sum(sizes) // max(1, len(sizes))
+    return overhead(type(value), count) + len(key) + count * sum(sizes) // max(1, len(sizes))
+
+
+def overhead(kind: type[Value], elements: int) -> int:
+    """Return the bytes of a key of this type and its elements, without their contents."""
+    key_bytes, element_bytes = _OVERHEAD.get(kind, (_STRING_BYTES, 0))
+    return key_bytes + elements * element_bytes
 
 
 def _sizes(value: Hash | Set | List | SortedSet | Stream) -> Iterable[int]:

@@ -8,52 +8,32 @@ import random
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import hiredis
 import pytest
 import redis
 import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.bench.harness.ports import free_ports
-from epaxos.cli import import_keys, redis_connection
+from epaxos.cli import import_keys, redis_connection, redis_values
 from epaxos.cli.redis_connection import Source
 from epaxos.client import Client
-from epaxos.config import Config
 from epaxos.errors import ConfigError, Refused
 from epaxos.terminal.console import Console, foreseen
 from tests.conftest import WITHIN_S
+from tests.e2e.moving import DEBUG, client, run_here, source, store, url_of
 from tests.e2e.redis_pair import redis_server
 from tests.support.processes import epaxos
+
+__all__ = ["source", "store"]
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is missing")]
 
 VALUE_BYTES = 896 << 10
-DEBUG = "--enable-debug-command", "yes"
-
-
-def client(port: int, **options: Any) -> redis.Redis:
-    return redis.Redis("127.0.0.1", port, protocol=2, socket_timeout=WITHIN_S, **options)
-
-
-def url_of(server: redis.Redis, database: int = 0) -> str:
-    return f"redis://127.0.0.1:{server.get_connection_kwargs()['port']}/{database}"
-
-
-@pytest.fixture
-def source(tmp_path: Path) -> Iterator[redis.Redis]:
-    with redis_server(tmp_path, *DEBUG, "--proto-max-bulk-len", "64mb") as port, client(port) as server:
-        yield server
-
-
-@pytest.fixture
-async def store(tmp_path: Path) -> AsyncIterator[redis.Redis]:
-    async with local_cluster(ClusterSpec(names=("CA",), directory=tmp_path)) as cluster:
-        await cluster.wait_ready(within_s=WITHIN_S)
-        with client(cluster.port("CA")) as replica:
-            yield replica
 
 
 async def imported(folder: Path, url: str, *options: str) -> tuple[int, int, dict[str, list[str]]]:
@@ -172,30 +152,69 @@ async def test_keys_that_the_store_cannot_hold_are_named(
 
 
 @pytest.mark.trio
-async def test_a_key_of_the_cluster_stays_unless_it_is_to_be_replaced(
-    source: redis.Redis, store: redis.Redis, tmp_path: Path
+@pytest.mark.parametrize("room", ["memory_bytes", "map_bytes"])
+async def test_a_dry_run_names_what_the_cluster_could_not_serve(source: redis.Redis, tmp_path: Path, room: str) -> None:
+    async def dry_run() -> tuple[int, dict[str, Any], str]:
+        done = await epaxos(tmp_path, "import", url_of(source), "--json", "--dry-run")
+        return done.code, json.loads(done.out), done.err
+
+    async with local_cluster(ClusterSpec(names=("CA",), directory=tmp_path, limits={room: 100 << 20})) as cluster:
+        await cluster.wait_ready(within_s=WITHIN_S)
+        source.set("fits", bytes(VALUE_BYTES))
+        source.execute_command("DEBUG", "SLEEP", 0)
+        for _ in range(2):  # the commands of the first run are no finding of the second
+            assert (await dry_run())[::2] == (0, "")
+
+        source.config_set("maxmemory-policy", "allkeys-lru")
+        source.set("page", bytes(VALUE_BYTES + 1))
+        source.pipeline(transaction=False).bitpos("page", 1).bitpos("fits", 1).memory_stats().execute()
+        code, report, said = await dry_run()
+        assert (code, report["eviction_policy"], report["too_long_for_set"]) == (0, "allkeys-lru", ["page"])
+        assert report["missing_commands"] == {"bitpos": 2, "memory|stats": 1}
+        assert all(word in said for word in ("evict", "BITPOS (2), MEMORY STATS (1)", "'page'"))
+
+        if room == "memory_bytes":  # few bytes in Redis, and many objects here
+            source.eval("for i = 1, 40000 do redis.call('zadd', i, 1, 1, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6, 7, 7) end", 0)
+        else:
+            source.rpush("list", *[bytes(800_000)] * 25)
+        code, report, said = await dry_run()
+        assert (code, report["fits"], f"limits.{room}" in said) == (1, False, True)
+
+
+@pytest.mark.trio
+async def test_a_source_may_lack_the_commands_that_hosts_remove(store: redis.Redis, tmp_path: Path) -> None:
+    lacking = [word for name in ("MEMORY", "COMMAND", "CONFIG") for word in ("--rename-command", name, "")]
+    with redis_server(tmp_path, *lacking) as port, client(port) as server:
+        fill(server, random.Random(1), 12)
+        server.rpush("long", *range(2_000))
+        server.bitpos("none", 1)
+        assert await imported(tmp_path, url_of(server), "--dry-run") == (0, 0, {})
+        assert await imported(tmp_path, url_of(server)) == (0, 13, {})
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("event", "code"), [("pexpireat session 1", 0), ("set kept other", 1), ("del kept", 1)])
+async def test_an_expiry_at_a_replica_of_redis_is_no_write(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str, code: int
 ) -> None:
-    for server, word in ((source, "a"), (store, "b")):
-        server.mset({"same": "v", "string": word, "long": "x" * 3_000 + word, "longer": "v" + "v" * (word == "b")})
-        server.set("ttl", "v", ex=10_000 + ord(word))
-        server.pipeline().rpush("list", "x", word).sadd("set", "x", word).hset("hash", "f", word).execute()
-        server.zadd("score", {"m": ord(word)})
-        server.sadd("more", "a", word)
-        for element in (bytes(800_000), bytes(800_000), word):
-            server.rpush("large", element)
-        server.xadd("pending", {"f": "v"}, id="1-1")
-        server.xgroup_create("pending", "g", "0")
-        server.xreadgroup("g", word, {"pending": ">"})
-    source.set("type", "")
-    store.rpush("type", "v")
-    unequal = sorted(key.decode() for key in source.scan_iter() if key != b"same")
-    for options in (["--dry-run"], []):
-        assert await imported(tmp_path, url_of(source), *options) == (1, 0, {"existing": unequal})
-    assert store.get("string") == b"b"
-    assert await imported(tmp_path, url_of(source), "--replace") == (0, len(unequal) + 1, {})
-    assert store.get("string") == b"a"
-    source.delete("same")
-    assert await imported(tmp_path, url_of(source)) == (1, 0, {"only_in_cluster": ["same"]})
+    source.config_set("repl-diskless-sync-delay", 0)
+    source.mset({"kept": "v", "stays": "v"})
+    source.set("session", "v", ex=10_000)
+    real, port = import_keys._info, str(source.get_connection_kwargs()["port"])
+    infos: list[object] = []
+
+    async def disturbed(server: redis_connection.Connection) -> dict[str, str]:
+        if infos:  # as for an expiry, the master passes a PEXPIREAT of the past on as a deletion
+            source.execute_command(*event.split())
+            assert source.wait(1, int(WITHIN_S * 1_000))
+        infos.append(server)
+        return await real(server)
+
+    monkeypatch.setattr(import_keys, "_info", disturbed)
+    (tmp_path / "replica").mkdir()
+    with redis_server(tmp_path / "replica", "--replicaof", "127.0.0.1", port) as its_port, client(its_port) as replica:
+        assert source.wait(1, int(WITHIN_S * 1_000))
+        assert await run_here(replica, tmp_path) == code
 
 
 @pytest.mark.trio
@@ -210,6 +229,7 @@ async def test_a_numbered_database_comes_through_tls_and_a_login(store: redis.Re
         store.mset({"a": "of another program", "acart:2": "likewise"})
         url = f"rediss://ann:s%2Fcret@127.0.0.1:{tls_port}/3?ssl_ca_certs={crt}&ssl_certfile={crt}&ssl_keyfile={key}"
         assert await imported(tmp_path, url, "--match", "cart:*", "--prefix", "[a]") == (0, 1, {})
+        assert 'prefixes = ["[a]"]' in (await epaxos(tmp_path, "import", url, "--prefix", "[a]", "--dry-run")).err
         assert sorted(store.keys()) == [b"[a]cart:1", b"a", b"acart:2"]
         for wrong, why in (
             (url.replace("%2F", "e"), "WRONGPASS"),
@@ -242,7 +262,7 @@ async def test_a_source_that_changes_or_dies_is_no_success(
         await real(self, title, *arguments, **more)
 
     monkeypatch.setattr(import_keys.KeyImport, "_pass", disturbed)
-    run = run_here(source, tmp_path, Console(as_json=False))
+    run = run_here(source, tmp_path, as_json=False)
     if event == "death":
         with pytest.raises(ExceptionGroup) as caught:
             await run
@@ -256,15 +276,8 @@ async def test_a_source_that_changes_or_dies_is_no_success(
     assert sorted(out.splitlines()[:-1]) == (expected if event.startswith("before") else [])
 
 
-async def run_here(source: redis.Redis, folder: Path, console: Console) -> int:
-    """Import in this process, where a test can watch it."""
-    choices = import_keys.Choices(b"*", b"", replace=False, dry_run=False)
-    config = Config.load(folder / "cluster.toml")
-    return await import_keys._run(Source.parse(url_of(source)), config, None, choices, console)
-
-
 @pytest.mark.trio
-async def test_small_streams_share_their_round_trips(
+async def test_streams_share_their_round_trips(
     source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key in map(str, range(100)):
@@ -274,15 +287,19 @@ async def test_small_streams_share_their_round_trips(
 
     def counted(real: Any) -> Any:
         def call(*arguments: Any) -> Any:
-            round_trips.append(real)
+            if getattr(arguments[0], "_is_replica", True):
+                round_trips.append(real)
             return real(*arguments)
 
         return call
 
+    fill_long = "for i = 1, ARGV[1] do redis.call('xadd', KEYS[1], '*', 'event', 'completed', 'job', i) end"
+    for key, count in (*((f"queue {number}", 100) for number in range(30)), ("events", 10_000)):
+        source.eval(fill_long, 1, key, count)
     for owner, name in ((Client, "execute"), (redis_connection.Connection, "_receive")):
         monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
-    assert await run_here(source, tmp_path, Console(as_json=False)) == 0
-    assert len(round_trips) < 100
+    assert await run_here(source, tmp_path, as_json=False) == 0
+    assert len(round_trips) < 60
     assert beyond_the_digest(store) == beyond_the_digest(source)
 
     source.xack("0", "g", "1-1")
@@ -294,24 +311,50 @@ async def test_small_streams_share_their_round_trips(
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("fault", ["RPUSH", "PEXPIRE", "EXEC", "deleted"])
+@pytest.mark.parametrize("count", [3_000, 30_000])
+async def test_a_large_key_is_whole_although_a_command_of_its_pipeline_fails(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, count: int
+) -> None:
+    source.rpush("list", *(f"{number:040}" for number in range(count)))
+    real, word, struck = redis_connection.Connection.exchange, fault.replace("deleted", "RPUSH").encode(), []
+
+    async def exchange(self: redis_connection.Connection, commands: list[bytes]) -> list[Any]:
+        places = [at for at, each in enumerate(commands) if each.split(b"\r\n")[2] == word]
+        if struck or not places:
+            return await real(self, commands)
+        struck.append(at := places[len(places) // 2])
+        instead = b"FLUSHALL\r\n" if fault == "deleted" else b"DISCARD\r\n"
+        replies = await real(self, [*commands[:at], instead, *commands[at + 1 :]])
+        replies[at] = 1 if fault == "deleted" else hiredis.ReplyError("BUSY not applied")
+        return replies
+
+    monkeypatch.setattr(redis_connection.Connection, "exchange", exchange)
+    assert await run_here(source, tmp_path) == 0
+    assert struck and store.keys() == [b"list"] and store.ttl("list") == -1
+    assert store.lrange("list", 0, -1) == source.lrange("list", 0, -1)
+
+
+@pytest.mark.trio
 async def test_progress_moves_within_a_large_key(
     source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source.set("large", bytes(3_000_000))
-    shown, real = trio.Event(), import_keys.KeyImport._extend
+    shown = trio.Event()
 
     def progress(self: Console, text: str) -> None:
         if text.startswith("copying: 0 of 1 keys") and not text.endswith(" 0.0 MB read"):
             shown.set()
 
-    async def held(*arguments: Any) -> None:
-        with trio.fail_after(WITHIN_S):
-            await shown.wait()
-        await real(*arguments)
+    async def held(*arguments: Any) -> AsyncIterator[Any]:
+        async for page in redis_values.pages(*arguments):
+            with trio.fail_after(WITHIN_S):
+                await shown.wait()
+            yield page
 
     monkeypatch.setattr(Console, "progress", progress)
-    monkeypatch.setattr(import_keys.KeyImport, "_extend", held)
-    assert await run_here(source, tmp_path, Console(as_json=False)) == 0
+    monkeypatch.setattr(import_keys, "pages", held)
+    assert await run_here(source, tmp_path, as_json=False) == 0
 
 
 @pytest.mark.trio

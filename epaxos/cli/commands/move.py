@@ -19,7 +19,7 @@ from epaxos.terminal.console import Console
 @click.option("--match", default="*", metavar="PATTERN", help="Copy only the keys that match this pattern of SCAN.")
 @click.option("--prefix", default="", help="Put this before each key, as for the keys of a numbered database.")
 @click.option("--replace", is_flag=True, help="Overwrite the keys that the cluster has.")
-@click.option("--dry-run", is_flag=True, help="Change nothing, and name the keys that would not be equal.")
+@click.option("--dry-run", is_flag=True, help="Change nothing, and name what the cluster could not hold or serve.")
 @click.option("--at", metavar="NAME", help="Write at this replica, best a near one. Default: the first that serves.")
 @client_options
 @json_option
@@ -41,9 +41,12 @@ def import_(
     Stop the programs that write to the source first. The command names each key that is not equal at its end, and
     exits with 0 only if there is none. After an interruption, run it again.
 
+    A cache is better left on Redis: the store evicts nothing. Where you merge databases with --prefix, give each
+    program a user with its prefix. Otherwise its FLUSHDB deletes the keys of all.
+
     Example: epaxos import redis://10.0.0.9 --dry-run
 
-    Example: epaxos import redis://10.0.0.9/1 --prefix cache:
+    Example: epaxos import redis://10.0.0.9/1 --prefix jobs:
     """
     from epaxos.cli import import_keys
     from epaxos.cli.redis_connection import Source
