@@ -1,4 +1,4 @@
-"""Run scripts as commands of cluster version 2, in this release or in that one, and print all that they leave."""
+"""Run scripts at an earlier cluster version, in this release or in that one, and print all that they leave."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ WARM = "for _, each in pairs(_G) do pcall(next, each) end next(getmetatable(''))
 """The release of version 2 counts more steps for the first loop of a process over each table of the library."""
 
 
-def outcomes(sources: Iterable[str]) -> Iterator[str]:
+def outcomes(sources: Iterable[str], version: int) -> Iterator[str]:
     """Yield for each script its reply, the state, and the steps and bytes that it has left."""
     moved = (Path(epaxos.__file__).parent / "kv").exists()
     scripts = importlib.import_module("epaxos.kv.scripting.scripts" if moved else "epaxos.machines.scripts")
     make, runs = scripts.Run, []
+    header = {"time_ms": 1, "version": version} if version > 2 else {"time_ms": 1}
 
     def watched(*arguments: Any) -> Any:
         runs.append(make(*arguments))
@@ -40,11 +41,11 @@ def outcomes(sources: Iterable[str]) -> Iterator[str]:
         run = encode_run(bytes(16), [(Entry(EVAL, WHOLE, b"", payload),)])
         runs.clear()
         with patch.object(scripts, "Run", watched):
-            (reply,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), run, time_ms=1), [1])
+            (reply,) = kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), run, **header), [1])
         ran = not reply.startswith((b"-ERR the script was undone", b"-ERR Error compiling"))
         if source is not WARM:
             yield f"{reply[:200]!r} {zlib.crc32(reply)} {kv.digest().hex()} {ran and (runs[0].steps, runs[0].bytes)}"
 
 
 if __name__ == "__main__":
-    print(*outcomes(json.loads(Path(sys.argv[1]).read_text())), sep="\n")
+    print(*outcomes(json.loads(Path(sys.argv[1]).read_text()), int(sys.argv[2])), sep="\n")
