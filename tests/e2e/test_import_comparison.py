@@ -95,7 +95,7 @@ def write(server: redis.Redis, key: str, kind: str, size: str, value: str, end_m
             for at, item in enumerate(items, 1):
                 pipe.xadd(key, {"field": item}, id=f"{at}-1")
             if items:
-                pipe.xreadgroup("group", f"reader {any(details)}", {key: ">"}, count=1)
+                pipe.xclaim(key, "group", f"reader {any(details)}", 0, ["1-1"], time=1_000, retrycount=1, force=True)
     if end_ms:
         pipe.pexpireat(key, end_ms)
     pipe.execute()
