@@ -78,17 +78,18 @@ def cli_page() -> str:
         "With `--json` stdout carries JSON only, and messages go to stderr. A failure prints an object with",
         "`error`, `kind` and `exit`.\n",
     ]
-    below = [(path, each) for path, each in commands(cli, ("epaxos",)) if path[1:]]
-    listed = {*_listed(cli, ("epaxos",)), *(path for path, each in below if each in STRING_COMMANDS)}
+    top = {path[1]: each for path, each in commands(cli, ("epaxos",)) if len(path) == 2}
     for heading, names in SECTIONS.items():
-        found = [(path, each) for name in names.split() for path, each in below if path[1] == name and path in listed]
-        lines += [f"## {heading}\n", *(_command(*each) for each in found), ""]
+        lines += [f"## {heading}\n", *(_command(("epaxos", name), top[name]) for name in names.split()), ""]
         if "do" in names.split():
-            lines.append(
-                f"All shortcuts for strings: {', '.join(f'`epaxos {each.name}`' for each in STRING_COMMANDS)}.\n"
-            )
+            shortcuts = ", ".join(f"`epaxos {each.name}`" for each in STRING_COMMANDS)
+            lines.append(f"All shortcuts for strings: {shortcuts}.\n")
+    listed = set(_listed(cli, ("epaxos",)))
+    unlisted = [
+        found for found in commands(cli, ("epaxos",)) if found[0] not in listed and found[1] not in STRING_COMMANDS
+    ]
     lines += ["## Tools for maintainers\n", "`--help` does not list these commands.\n"]
-    return "\n".join([*lines, *(_command(path, each) for path, each in below if path not in listed), ""])
+    return "\n".join([*lines, *(_command(*found) for found in unlisted), ""])
 
 
 def _listed(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
@@ -112,8 +113,9 @@ def commands(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[tu
 
 
 def _command(path: tuple[str, ...], command: click.Command) -> str:
-    """Return the line of one command."""
-    return f"- `{' '.join(path)}`: {command.get_short_help_str(sys.maxsize)}"
+    """Return the line of one command, with the names of those that its help lists."""
+    below = ", ".join(f"`{words[-1]}`" for words in _listed(command, path) if words != path)
+    return f"- `{' '.join(path)}`: {command.get_short_help_str(sys.maxsize)}{f' It has {below}.' * bool(below)}"
 
 
 def examples(command: click.Command) -> list[str]:
@@ -151,7 +153,7 @@ def messages_page() -> str:
 
 def redis_page() -> str:
     """`docs/reference/redis.md`."""
-    from epaxos.kv.parse.table import TABLE, Spec
+    from epaxos.kv.parse.table import TABLE
 
     lines = [
         "# Commands for Redis clients\n",
@@ -160,15 +162,16 @@ def redis_page() -> str:
         "[redis-differences.md](redis-differences.md) lists what differs. Commands that touch keys are replicated, and",
         "take effect in one order for each key at all replicas. The client's replica answers the others locally. A",
         "watched key is written when the watch begins and when it ends: the watch is replicated state.\n",
+        "The commands are listed by what they touch. `COMMAND DOCS` says what each does.\n",
     ]
-    groups: dict[str, list[Spec]] = {}
+    groups: dict[str, dict[str, list[str]]] = {}
     for spec in TABLE.values():
-        groups.setdefault(spec.group, []).append(spec)
-    for group, specs in groups.items():
+        below = f" ({', '.join(each.name.upper() for each in spec.subcommands)})" * bool(spec.subcommands)
+        groups.setdefault(spec.group, {}).setdefault(spec.footprint, []).append(f"`{spec.name.upper()}`{below}")
+    for group, footprints in groups.items():
         title = "Pub/sub" if group == "pubsub" else group.capitalize().replace("-", " ")
-        lines += [f"## {title}\n", "| command | touches | does |", "|---|---|---|"]
-        lines += [f"| `{spec.name.upper()}` | {spec.footprint} | {spec.summary} |" for spec in specs]
-        lines.append("")
+        lines += [f"## {title}\n", "| touches | commands |", "|---|---|"]
+        lines += [*(f"| {footprint} | {', '.join(names)} |" for footprint, names in footprints.items()), ""]
     return "\n".join(lines)
 
 
