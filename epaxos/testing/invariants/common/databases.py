@@ -5,7 +5,7 @@ from __future__ import annotations
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, scc_key
 from epaxos.engine.snapshot.store import Snapshots
 from epaxos.testing.checkers.record import Incarnation
-from epaxos.testing.invariants.base import Invariant
+from epaxos.testing.invariants.base import Final, Invariant
 
 
 class BehindTheLog(Invariant):
@@ -33,7 +33,12 @@ class CommittedView(Invariant):
     name = "committed_view"
     reason = "A second connection sees only what is committed, so the snapshot would lack the other commands."
     inside = True
+    _breach = ""
 
     def viewed(self, incarnation: Incarnation, uncommitted: int) -> None:
-        if uncommitted:
-            raise self.no(f"the machine of {incarnation} is frozen {uncommitted} batches after its last commit")
+        if uncommitted and not self._breach:  # the engine would take an exception here for a failed `save`
+            self._breach = f"the machine of {incarnation} is frozen {uncommitted} batches after its last commit"
+
+    def finished(self, final: Final) -> None:
+        if self._breach:
+            raise self.no(self._breach)
