@@ -51,6 +51,7 @@ class SqlCaller:
         tried here first, and one that fails reaches no other replica.
         """
         self._check(call, signature)
+        self.replica.dispatcher.demand_quorum()
         why = b""
         if self.replica.dispatcher.differing_capabilities:
             with suppress(Refused):  # it ran too long for a trial

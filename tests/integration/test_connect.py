@@ -116,6 +116,14 @@ def test_a_call_ends_at_its_timeout_while_the_replica_holds_it(file, monkeypatch
 
     with epaxos.connect(Desk, file, timeout_s=0.2) as desk, monkeypatch.context() as stuck:
         stuck.setattr(ObjectPort, "answer", held)
+        with pytest.raises(epaxos.Rejected, match=r"no result within 0\.2 s"):  # without a session, it is never sent
+            desk.draw("ann")
+    with epaxos.connect(Desk, file, timeout_s=0.2) as desk, monkeypatch.context() as stuck:
+        while True:
+            with suppress(epaxos.Rejected, epaxos.Unknown):  # on a slow machine
+                desk.draw("ann")
+                break
+        stuck.setattr(ObjectPort, "answer", held)
         with pytest.raises(epaxos.Unknown, match=r"no result within 0\.2 s"):
             desk.draw("ann")
         with pytest.raises(epaxos.Rejected, match=r"deadline: no result within 0\.2 s"):

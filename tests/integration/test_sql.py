@@ -95,7 +95,7 @@ async def test_without_a_quorum_only_a_stale_query_answers(autojump_clock, make_
         assert await db.query("SELECT what FROM job", stale=True) == [("mail",)]
         with pytest.raises(epaxos.Rejected):
             await db.query("SELECT what FROM job")
-        with pytest.raises((epaxos.Rejected, epaxos.Unknown), match="no result within 2 s"):
+        with pytest.raises(epaxos.Rejected, match="no result within 2 s"):
             await db.execute(ADD, ["post"])
 
 

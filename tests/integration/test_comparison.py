@@ -1,0 +1,58 @@
+"""Timed comparison of a machine on bytes, in virtual time. `test_objects.py` has that of objects."""
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.embedding.opening import PlainLog
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.cluster import set_world
+
+pytestmark = pytest.mark.trio
+
+
+class Last(epaxos.StateMachine):
+    """Keeps the last command, beside `ballast`."""
+
+    ballast = b""
+
+    def __init__(self):
+        self.last = b""
+
+    def apply(self, command):
+        self.last = command
+        return b""
+
+    def save(self):
+        return [self.last, self.ballast]
+
+    def load(self, chunks):
+        self.last, _ = chunks
+
+
+class Large(Last):
+    ballast = bytes(200_000)
+
+
+async def test_replicas_that_differ_find_out_without_much_log(autojump_clock, make_config):
+    async with open_cluster(make_config(2), Last) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        await cluster.replicas["CA"].propose(b"small")
+        await cluster.replicas["VA"].barrier()
+        cluster.replicas["VA"].machine.last = b"other"
+        await trio.sleep(25)
+        assert cluster.replicas["CA"].status()["checkpoints"]["differs_from"] == ["VA"]
+
+
+@pytest.mark.parametrize(
+    ("machine", "size_bytes", "checkpoints"), [(Large, 1, 3), (Large, 20_000, 9), (PlainLog, 20_000, 0)]
+)
+async def test_it_backs_off_while_the_log_grows_little(autojump_clock, make_config, machine, size_bytes, checkpoints):
+    async with open_cluster(make_config(1), machine) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        for _ in range(40):
+            await cluster.replicas["CA"].propose(bytes(size_bytes))
+            await trio.sleep(5)
+        assert cluster.replicas["CA"].status()["checkpoints"]["executed"] == checkpoints
