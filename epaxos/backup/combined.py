@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
-from epaxos.storage.damage import SpoiledRecord
+from epaxos.storage.damage import SpoiledKey, SpoiledRecord
 from epaxos.storage.records import CHECKSUM_BYTES, unframe
 from epaxos.storage.wal_store import StoredRecords
 
@@ -27,6 +27,8 @@ class CombinedRecords:
         """As `LogView.get`."""
         try:
             return self._own.get(key)
+        except SpoiledKey:
+            raise
         except SpoiledRecord:
             return dict(self.scan(key, key + b"\0"))[key]
 

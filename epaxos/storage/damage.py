@@ -7,6 +7,7 @@ its keys, so `scan_garbage` goes past damage.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Protocol as Interface
 
 from epaxos.errors import StorageError
@@ -31,6 +32,13 @@ class SpoiledPart(SpoiledRecord):
     """A part of a snapshot fails its checksum. It holds no vote, so a replica that does not need it can go on."""
 
 
+class SpoiledKey(SpoiledRecord):
+    """The key of a record is damaged. LMDB orders its pages by keys, so a read may miss that record, or those near it.
+
+    `key` is the key that was asked for, or in a scan the one under which the record was written.
+    """
+
+
 def is_spoiled(records: _Records, key: bytes) -> bool:
     """True if there is a record under this key, and it fails its checksum."""
     try:
@@ -41,7 +49,13 @@ def is_spoiled(records: _Records, key: bytes) -> bool:
 
 
 def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield the key and the size of each record in a range that is to be deleted, the damaged ones too.
+    """As `scan_keys`, for a range that is to be deleted. It ends at a damaged key, and the rest stays on the disk."""
+    with suppress(SpoiledKey):
+        yield from scan_keys(records, first, last)
+
+
+def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
+    """Yield the key and the size of each record in a range, also if its value is damaged. Raises SpoiledKey.
 
     The write-ahead log may have replaced or deleted a damaged record of the table, and may hold newer keys just before
     it, which the failed scan has not reached. So both are looked up again.
@@ -52,6 +66,8 @@ def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple
                 yield key, len(value)
                 first = key + b"\0"
             return
+        except SpoiledKey:
+            raise
         except SpoiledRecord as error:
             spoiled = error.key[error.hidden_bytes :]
         yield from ((key, len(value)) for key, value in records.scan(first, spoiled))

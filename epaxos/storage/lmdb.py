@@ -33,10 +33,12 @@ import lmdb
 
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.crash_recovery import recover
+from epaxos.storage.damage import SpoiledKey
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.identity import LOST
 from epaxos.storage.interface import FreeSpace
-from epaxos.storage.records import check_key, commit, unframe
+from epaxos.storage.records import check_beside, check_key, commit, spoiled, spoiled_key, unframe
+from epaxos.storage.scrub import Scrub, Unreadable, can_read
 from epaxos.storage.syncs import LOST_WRITES, PRIVATE_FOLDER, SyncFailed, SyncWatch, sync_directory
 
 MAP_BYTES: Final = 1 << 36
@@ -82,6 +84,8 @@ class Table:
         self._queue: queue.SimpleQueue[Mapping[bytes, bytes | None] | None] = queue.SimpleQueue()
         self._newest = 0
         self._closed = False
+        self._unreadable: dict[bytes, Unreadable] = {}
+        """The values that a scrub could not read. LMDB must not touch them: through its map, EIO is SIGBUS."""
         self.gives_up = threading.Event()
         """While this is set, as it is at first, a commit without free space fails the table. Otherwise it waits."""
         self.gives_up.set()
@@ -97,6 +101,10 @@ class Table:
         """The free space as of the last commit or `measure_free_space`."""
         with contextlib.ExitStack() as held:
             held.callback(env.close)
+            if not can_read(Path(self._path) / DATA_FILE):  # a start also passes records that it does not need
+                scrub = self.scrub()
+                while not scrub.is_done:
+                    scrub.step()
             self._watch = SyncWatch(Path(self._path) / DATA_FILE)
             held.callback(self._watch.close)
             # A daemon thread lets a program end without `close`. A commit lost that way was never reported durable.
@@ -154,12 +162,18 @@ class Table:
         """As `Store.get`."""
         check_key(key)
         self._check_open()
+        if key in self._unreadable:
+            raise spoiled(key)
         try:
             with self._mapping, self._env.begin(buffers=True) as transaction:
-                framed = transaction.get(key)
-                return None if framed is None else unframe(key, framed)
+                if (framed := transaction.get(key)) is not None:
+                    return unframe(key, framed)
+                check_beside(self._beside(transaction.cursor(), key), key)
+                return None
+        except SpoiledKey:
+            raise spoiled_key(key) from None
         except lmdb.Error as error:
-            raise self._unreadable(error) from error
+            raise self._read_error(error) from error
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `Store.scan`, but not from one snapshot: a long scan sees later commits to the keys that lie ahead of it.
@@ -191,8 +205,12 @@ class Table:
         self._committer.join()
         self._held.close()
 
+    def scrub(self) -> Scrub:
+        """Return a new scrub of the table."""
+        return Scrub(Path(self._path) / DATA_FILE, self._pinned, self._unreadable)
+
     @contextlib.contextmanager
-    def pinned(self) -> Iterator[int]:
+    def _pinned(self) -> Iterator[int]:
         """Keep the pages of the newest commit unchanged while the block lasts. Yield the number of its transaction."""
         with self._scrubbing, self._env.begin() as transaction:
             yield transaction.id()
@@ -225,20 +243,32 @@ class Table:
         size_bytes = 0
         try:
             with self._mapping, self._env.begin() as transaction, transaction.cursor() as cursor:
-                if not cursor.set_range(first):
-                    return records, False
-                for key, framed in cursor:
+                check_beside(self._beside(cursor, first))
+                for key in cursor.iternext(values=False) if cursor.set_range(first) else ():
+                    framed = self._value(cursor)
                     if key >= last:
+                        check_beside([(key, framed)])
                         return records, False
                     records.append((key, framed))
                     size_bytes += len(framed)
                     if len(records) > SCAN_RECORDS or size_bytes > SCAN_BYTES:
                         return records, True
         except lmdb.Error as error:
-            raise self._unreadable(error) from error
+            raise self._read_error(error) from error
         return records, False
 
-    def _unreadable(self, error: lmdb.Error) -> StorageError:
+    def _beside(self, cursor: lmdb.Cursor, key: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the stored records on both sides of the place at which a search for `key` ends."""
+        if is_before_end := cursor.set_range(key):
+            yield bytes(cursor.key()), self._value(cursor)
+        if cursor.prev() if is_before_end else cursor.last():
+            yield bytes(cursor.key()), self._value(cursor)
+
+    def _value(self, cursor: lmdb.Cursor) -> bytes:
+        """Return the stored value at a cursor. An unreadable one is empty, and so fails its checksum."""
+        return b"" if self._unreadable and bytes(cursor.key()) in self._unreadable else bytes(cursor.value())
+
+    def _read_error(self, error: lmdb.Error) -> StorageError:
         return StorageError(f"{self._path}: cannot read: {error}. {advice(error)}")
 
     def _check_open(self) -> None:
@@ -268,8 +298,13 @@ class Table:
 
     def _commit(self, records: Mapping[bytes, bytes | None]) -> None:
         """Commit the records durably, then advance `durable` and wake the owner."""
+        known = self._unreadable.copy()
+        if stuck := {key for key, what in known.items() if what is Unreadable.HEADER and records.get(key) is None}:
+            records = {key: value for key, value in records.items() if key not in stuck}
         while not self._transact(records):
             pass
+        for key in known.keys() & records.keys() if known else ():
+            self._unreadable.pop(key, None)
         self.used_bytes = self._reach()
         self._free_bytes = self._free()
         self.measure_free_space()

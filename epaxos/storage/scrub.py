@@ -6,10 +6,13 @@ of LMDB 1.0.
 
 `shell/scrubber.py` calls `Scrub.step` in a thread. Each step holds a read transaction, whose pages LMDB neither changes
 nor reuses. A step is short, since the file grows while it lasts.
+
+A scrub goes from the highest key to the lowest. The log grows towards higher keys, so a scrub never has to chase it.
 """
 
 from __future__ import annotations
 
+import enum
 import errno
 import mmap
 import os
@@ -19,7 +22,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from epaxos.storage.damage import SpoiledRecord
+from epaxos.storage.damage import SpoiledKey, SpoiledRecord
 from epaxos.storage.datafile import BRANCH, ELSEWHERE, LEAF, MAGIC, META_PAGE, NO_ROOT, NODE, PAGE, VERSION, Meta
 from epaxos.storage.records import unframe
 
@@ -36,6 +39,15 @@ class BadPage(Exception):
     """A page cannot be what LMDB wrote there. It may hide any number of records."""
 
 
+class Unreadable(enum.Enum):
+    """The part of a large value that the disk has lost."""
+
+    DATA = enum.auto()
+    """It is an ordinary damaged record."""
+    HEADER = enum.auto()
+    """Its first page, without which LMDB can neither delete it nor start. That is a damaged page."""
+
+
 class _Format(NamedTuple):
     """What differs between the two formats that the `lmdb` package writes."""
 
@@ -50,17 +62,21 @@ _FORMATS: Final = (_Format(VERSION, PAGE, 0), _Format(3, struct.Struct("<Q8xHHHH
 
 
 class Scrub:
-    """One pass through the data file. `pinned` holds a read transaction open, and yields its number."""
+    """One pass through the data file."""
 
-    def __init__(self, file: Path, pinned: Callable[[], AbstractContextManager[int]]) -> None:
+    def __init__(
+        self, file: Path, pinned: Callable[[], AbstractContextManager[int]], unreadable: dict[bytes, Unreadable]
+    ) -> None:
+        """`pinned` holds a read transaction open, and yields its number. The scrub keeps `unreadable` up to date."""
+        self.unreadable = unreadable
         self.is_done = False
         self.read_bytes = 0
         self.bad_page = ""
         """The first damage to the structure of the file. The pass goes on behind that page."""
         self._file = file
         self._pinned = pinned
-        self._next = b""
-        """The key at which the next step begins."""
+        self._before: bytes | None = None
+        """The last key that was checked. The next step goes on below it."""
         self._misses = 0
         self._fd = -1
         self._buffer = mmap.mmap(-1, mmap.PAGESIZE)
@@ -82,7 +98,7 @@ class Scrub:
                     self.is_done = True
                 return []
             self._misses, self._pages = 0, meta.last_page + 1
-            if not self._next:
+            if self._before is None:
                 self._check_free_list(meta)
             return self._check_records(meta)
 
@@ -120,10 +136,13 @@ class Scrub:
         for key, value in self._records(meta.root, b"", None, DEPTH_MAX, is_sorted=True):
             try:
                 unframe(key, value)
+                self.unreadable.pop(key, None)
+            except SpoiledKey as error:
+                self._found(BadPage(f"the key of the record {error.key!r} is damaged"))
             except SpoiledRecord:
                 spoiled.append(key)
             if self.read_bytes >= end_bytes:
-                self._next = key + b"\0"
+                self._before = key
                 return spoiled
         self.is_done = True
         return spoiled
@@ -131,7 +150,7 @@ class Scrub:
     def _records(
         self, number: int, low: bytes, high: bytes | None, depth: int, *, is_sorted: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records below a page, from the key `_next` on. Its keys must lie in [low, high).
+        """Yield the records under a page that are below `_before`, the highest first. Its keys must lie in [low, high).
 
         The keys of the free list are numbers, whose bytes are not sorted.
         """
@@ -144,19 +163,31 @@ class Scrub:
             if is_sorted and keys and (keys != sorted(set(keys)) or keys[0] < low or (high and keys[-1] >= high)):
                 raise BadPage(f"the keys of page {number} do not belong there")
             if is_leaf:
-                yield from ((key, self._value(page, *rest)) for key, *rest in nodes if key >= self._next)
+                yield from ((node[0], self._value(page, *node)) for node in reversed(nodes) if self._is_due(node[0]))
                 return
-            for (_, _, size, flags), begin, end in zip(nodes, (low, *keys), (*keys, high), strict=True):
-                if end is None or end > self._next:
+            for (_, _, size, flags), begin, end in reversed([*zip(nodes, (low, *keys), (*keys, high), strict=True)]):
+                if self._is_due(begin):
                     yield from self._records(size | flags << 32, begin, end, depth - 1, is_sorted=is_sorted)
         except BadPage as error:
             self._found(error)
 
-    def _value(self, page: bytes, at: int, size_bytes: int, flags: int) -> bytes:
+    def _is_due(self, key: bytes) -> bool:
+        return self._before is None or key < self._before
+
+    def _value(self, page: bytes, key: bytes, at: int, size_bytes: int, flags: int) -> bytes:
+        """Return a stored value. One that the disk has lost is empty, and so fails its checksum."""
         if not flags & ELSEWHERE:
             return page[at : at + size_bytes]
         first, header_bytes = int.from_bytes(page[at : at + 8], "little"), self._format.header.size
-        return self._page(first, header_bytes + size_bytes, _OVERFLOW)[header_bytes:]
+        with suppress(BadPage):
+            return self._page(first, header_bytes + size_bytes, _OVERFLOW)[header_bytes:]
+        self.unreadable[key] = Unreadable.DATA
+        try:
+            self._page(first, header_bytes, _OVERFLOW)
+        except BadPage as error:
+            self.unreadable[key] = Unreadable.HEADER
+            self._found(error)
+        return b""
 
     def _page(self, number: int, size_bytes: int, kinds: int) -> bytes:
         """Return the bytes from the start of a page, which must have its own number and one of these kinds."""
@@ -201,6 +232,19 @@ def _nodes(page: bytes, number: int, format_: _Format) -> list[tuple[bytes, int,
     if not nodes or header.size + 2 * len(nodes) != lower or min(at - len(key) for key, at, *_ in nodes) != upper + 8:
         raise BadPage(f"the records of page {number} do not fit it")
     return nodes
+
+
+def can_read(file: Path) -> bool:
+    """True unless the disk reports an error for some part of a file. Raises OSError for any other error."""
+    with file.open("rb") as source, Path(os.devnull).open("wb") as sink:
+        try:
+            while os.sendfile(sink.fileno(), source.fileno(), None, 1 << 30):
+                pass
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            return False
+    return True
 
 
 def _open_uncached(file: Path) -> int:

@@ -30,7 +30,6 @@ import trio
 from epaxos.accel import quick
 from epaxos.errors import OUT_OF_MEMORY, StorageError
 from epaxos.storage.crash_recovery import LOG_FILE, missing
-from epaxos.storage.datafile import DATA_FILE
 from epaxos.storage.interface import FreeSpace, LiveStore, SyncCounters, WriteBatch
 from epaxos.storage.lmdb import FIRST_MAP_BYTES, MAP_BYTES, Table, advice
 from epaxos.storage.records import check_key, check_write_batch, frame, unframe
@@ -256,7 +255,7 @@ class WalStore(LiveStore):
     def scrub(self) -> Scrub:
         """Return a new scrub of the table. It does not read the WAL, whose records begin to move to the table now."""
         self._pass_on(at_once=True)
-        return Scrub(self._path / DATA_FILE, self._table.pinned)
+        return self._table.scrub()
 
     @property
     def backlog_bytes(self) -> int:

@@ -18,7 +18,7 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_of
 from epaxos.engine.epochs.history import builder
 from epaxos.engine.snapshot.store import reset_records, undo_records
-from epaxos.engine.submission import Cancel, Change, Limits, PeerEpoch, StaleRead, Submit, Synced, Version
+from epaxos.engine.submission import Cancel, Change, Damaged, Limits, PeerEpoch, StaleRead, Submit, Synced, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor, SccIds
@@ -44,7 +44,7 @@ from epaxos.storage.interface import BatchSeq
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.invariants.probes import WatchedExecutor
 from epaxos.testing.sim.forks import Forks
-from epaxos.testing.spoiling import SpoiledLog
+from epaxos.testing.spoiling import Flaw, Flaws, SpoiledLog, lose_cache, overwrite
 
 SECRET: Final = bytes(range(16))
 """The secret of every simulated cluster."""
@@ -208,14 +208,15 @@ class ByHand:
         """Whether each site starts with `ignore_snapshot`."""
         self.sources: dict[ReplicaId, ReplicaId] = {}
         """The only source of some learners, from their next start on."""
-        self.spoiled: list[set[bytes]] = [set() for _ in range(n)]
-        """For each site, the keys whose records fail their checksums until they are written again."""
+        self.flaws: list[Flaws] = [{} for _ in range(n)]
+        """For each site, the damaged records, until they are written again."""
         initial_members = range(self.founding.n)
         self.sites = [self._site(i, MemoryDisk(), int(i in initial_members)) for i in range(n)]
         for i in initial_members:
             self.turn(i, Version(self.versions[i]))
 
     def _site(self, i: ReplicaId, disk: MemoryDisk, incarnation: int) -> Site:
+        lose_cache(self.flaws[i])
         machine = PyKv()
         machine.snapshot_version = self.snapshot_versions[i]
         rng = random.Random(i) if self._forks is None else self._forks[f"core.{i}"]
@@ -236,7 +237,7 @@ class ByHand:
             build=watched,
             machine=self.lend_machine(i, incarnation, machine),
             database=_LostDatabase() if self._has_databases else None,
-            log=SpoiledLog(disk, self.spoiled[i]),
+            log=SpoiledLog(disk, self.flaws[i]),
             limits=self.limits,
             secret=SECRET,
             ignore_snapshot=self.ignores_snapshot[i],
@@ -270,6 +271,16 @@ class ByHand:
     def lend_executor(self, i: ReplicaId, incarnation: int, executor: Executor) -> Executor:
         """Return the executor for that incarnation of site `i`: this one, or a wrapper around it."""
         return executor
+
+    def spoil(self, i: ReplicaId, key: bytes, flaw: Flaw | None = Flaw.VALUE) -> None:
+        """Damage a record of site `i`, or with None mend it."""
+        self.flaws[i].pop(key, None)
+        if flaw is not None:
+            self.flaws[i][key] = flaw
+
+    def find(self, i: ReplicaId, *keys: bytes) -> None:
+        """Tell site `i` that these records are damaged, as a scrub does."""
+        self.turn(i, *(Damaged(key, self.flaws[i].get(key) is Flaw.KEY) for key in keys))
 
     def clock_us(self, i: ReplicaId) -> int:
         """Return the monotonic time at site `i`."""
@@ -313,7 +324,7 @@ class ByHand:
             self.flights += [InFlightMessage(i, peer, message, out.epoch) for peer in peers]
         if out.write is not None:
             site.disk.write(out.write)
-            self.spoiled[i].difference_update(key for key, _ in out.write.puts)
+            overwrite(self.flaws[i], out.write)
             if out.ends:
                 self.renew(i)
                 return out

@@ -12,6 +12,7 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Timer
 from epaxos.storage.interface import FreeSpace
+from epaxos.testing.spoiling import Flaw
 
 
 class Submit(NamedTuple):
@@ -93,11 +94,11 @@ class DiskSpace(NamedTuple):
 
 
 class Spoil(NamedTuple):
-    """The record of `key` at `site` fails its checksum from now on, or no longer."""
+    """The record of `key` at `site` has this flaw from now on, or none."""
 
     site: ReplicaId
     key: bytes
-    is_undone: bool = False
+    flaw: Flaw | None = Flaw.VALUE
 
 
 class Find(NamedTuple):
@@ -105,12 +106,14 @@ class Find(NamedTuple):
 
     site: ReplicaId
     key: bytes
+    is_incurable: bool = False
 
 
 class EndScrub(NamedTuple):
-    """A scrub at `site` has read all records."""
+    """A scrub at `site` has ended. One that is whole has read all records."""
 
     site: ReplicaId
+    is_whole: bool = True
 
 
 class Crash(NamedTuple):

@@ -31,7 +31,7 @@ VIEWS: Final = {
     *("local_reads.counters", "local_reads.current", "local_reads.status"),
     *("meter.commands_behind", "meter.disk_lag_us", "meter.health"),
     *("preflight.check", "preflight.check_own", "preflight.check_present"),
-    *("repair.pending", "repair.repaired"),
+    *("repair.pending", "repair.incurable", "repair.repaired"),
 }
 """The ways to read an engine. A new one must change nothing that a turn reads."""
 PARTS: Final = ("epaxos.engine.", "epaxos.protocols.", "epaxos.execution.", "epaxos.sessions.")

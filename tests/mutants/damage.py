@@ -44,19 +44,68 @@ _ROWS: Final = (
         "epaxos/a-damaged-competitor",
         "joins-and-cannot-validate",
         "a replica that cannot validate an instance joins each of its recoveries, and none ends",
-        ("protocols.epaxos.state", "return key is not None and not", "return False and not"),
+        ("protocols.epaxos.state", "return key is not None and self._lacks(key)", "return False"),
+    ),
+    (
+        "epaxos/a-borrowed-decision",
+        "nothing-borrowed",
+        "a replica abstains until its repair ends, whose checkpoint waits for that very recovery",
+        ("protocols.epaxos.query", "if ids := self.state.unreadable():", "if ids := []:"),
     ),
     (
         "epaxos/stranded-by-a-damaged-batch",
-        "a-damaged-log-on-offer",
-        "a peer is not told that it cannot have the damaged log, and asks for it for ever",
-        ("engine.snapshot.checkpoints", "max(self.retention.compacted, self.unreadable)", "self.retention.compacted"),
+        "an-unchecked-state-on-offer",
+        "a repair sends a peer to a snapshot that no other replica has compared",
+        ("engine.snapshot.checkpoints", "else NO_STATE, self.retention.compacted", "else NO_STATE, manifest.number"),
+        ("engine.snapshot.send", "if not message.number and isinstance(message, FetchAny):", "if not message.number:"),
     ),
     (
-        "epaxos/stranded-by-a-damaged-batch",
-        "no-snapshot-for-the-stranded",
-        "the snapshot of a repair waits for a second holder, which needs that snapshot",
-        ("engine.snapshot.send", " or checkpoints.is_stranded", ""),
+        "epaxos/a-repair-misses-an-announcement",
+        "confirmed-and-never-compacted",
+        "a repair relies on a snapshot that an earlier incarnation has confirmed, which compaction does not count",
+        ("engine.snapshot.repair", "held = min(held, self._checkpoints.agreement.copies.common())", "pass"),
+    ),
+    (
+        "raft/a-finding-ends-on-proof",
+        "repaired-by-the-page-cache",
+        "a finding ends because a read passes, although a scrub has seen the disk",
+        ("engine.snapshot.repair", "self.pending.keys() - self._named", "self.pending"),
+    ),
+    (
+        "raft/a-finding-ends-on-proof",
+        "repaired-by-a-failed-scrub",
+        "a finding ends because a scrub has not got as far as its record",
+        ("engine.snapshot.repair", "if item.is_whole:", "if True:"),
+    ),
+    (
+        "raft/a-finding-ends-on-proof",
+        "repaired-by-a-scrub-alone",
+        "a finding ends although reads still get a damaged page from the cache",
+        ("engine.snapshot.repair", "if not is_spoiled(self._epoch_log.log, key):", "if True:"),
+    ),
+    (
+        "raft/a-damaged-key",
+        "a-damaged-key-for-a-gap",
+        "a record with a damaged key passes for missing",
+        ("storage.records", "if written != key:", "if False:"),
+    ),
+    (
+        "raft/a-damaged-key",
+        "a-damaged-key-is-repaired",
+        "a replica reports a repair, although its damaged key keeps it from starting",
+        ("engine.snapshot.repair", "(item.is_incurable or is_full)", "is_full"),
+    ),
+    (
+        "raft/a-start-past-damage",
+        "a-start-reads-all-entries",
+        "a start is refused for an entry that only a peer could need",
+        ("protocols.leader.member", "if self.now.version >= SUMMARY_SINCE:", "if False:"),
+    ),
+    (
+        "raft/a-start-past-damage",
+        "a-summary-without-terms",
+        "a start that passes over entries forgets their terms",
+        ("protocols.leader.member", "self.log.terms(checkpoint)", "()"),
     ),
     (
         "epaxos/the-last-write-of-a-lane-is-damaged",
@@ -76,8 +125,8 @@ _ROWS: Final = (
         "a report leaves out a vote whose record is damaged",
         (
             "protocols.paxos.state",
-            'for key, _ in scan_garbage(self._view, entry_key(first), b"m"))',
-            'for key, size in scan_garbage(self._view, entry_key(first), b"m") if size)',
+            'for key, _ in scan_keys(self._view, entry_key(first), b"m"))',
+            'for key, size in scan_keys(self._view, entry_key(first), b"m") if size)',
         ),
     ),
     (
@@ -115,9 +164,17 @@ _ROWS: Final = (
         ("protocols.vr.elect", "with suppress(SpoiledRecord):", "with suppress():"),
     ),
 )
-"""(file, name, story, edit)"""
+"""(file, name, story, edit, …)"""
 
 DAMAGE: Final = tuple(
-    (file, Mutant(name=name, story=story, edits=((f"epaxos.{module}", old, new),), protocol=file.partition("/")[0]))
-    for file, name, story, (module, old, new) in _ROWS
+    (
+        file,
+        Mutant(
+            name=name,
+            story=story,
+            edits=tuple((f"epaxos.{module}", old, new) for module, old, new in edits),
+            protocol=file.partition("/")[0],
+        ),
+    )
+    for file, name, story, *edits in _ROWS
 )

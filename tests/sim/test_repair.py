@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from epaxos.engine.apply.applied_log import CUT
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.epochs.record_keys import protocol_log, protocol_prefix
 from epaxos.engine.snapshot import repair
 from epaxos.engine.snapshot.backups import Pin, Unpin
@@ -19,15 +20,15 @@ from epaxos.engine.snapshot.store import Snapshots, part_key, snapshot_of
 from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
-from epaxos.messages import Part
-from epaxos.protocols.leader.entries import entry_key
+from epaxos.messages import Fetch, FetchAny, Kept, Part
+from epaxos.protocols.interface import Receive
+from epaxos.protocols.leader.entries import SUMMARY_KEY, entry_key
 from epaxos.protocols.paxos.messages import Prepare
 from epaxos.storage.damage import is_spoiled, scan_garbage
-from epaxos.storage.identity import FIRST_VERSION, NEWEST_VERSION
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
-from epaxos.testing.byhand import ByHand, get, set_
+from epaxos.testing.byhand import ByHand, Waiter, get, set_
 from tests.support.fetching import SOUND, balance, begun, checkpoint, left_behind, run, status
 
 PROTOCOLS = ("epaxos", "raft", "paxos", "vr", "zab")
@@ -51,7 +52,7 @@ def replaceable(cluster, i):
 
 
 def run_seed(seed):
-    rng, written = random.Random(seed), {}
+    rng, written, damaged = random.Random(seed), {}, []
     protocol = PROTOCOLS[seed % 5]
     cluster = ByHand(3, protocol=protocol, **(RETAINING if rng.random() < 0.8 else {"log_bytes": 0, "away_bytes": 0}))
     run(cluster, 3)
@@ -79,6 +80,7 @@ def run_seed(seed):
         keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
         for key in rng.sample(keys, rng.randrange(1, 3)):
             spoil(cluster, i, key)
+            damaged.append((i, key))
     if rng.random() < 0.5:
         write(up)
     for _ in range(300):
@@ -90,6 +92,8 @@ def run_seed(seed):
         cluster.crash(i)
     for i in range(3):
         cluster.restart(i)
+    for i, key in damaged:
+        assert cluster.sites[i].engine.repair._is_garbage(key), f"seed {seed}: the repair was not stored"
     run(cluster, 8)
     for i in range(3):
         acknowledged = [key for key, waiter in written.items() if waiter.replies]
@@ -109,7 +113,7 @@ def test_mutant_that_reports_a_repair_before_it_is_stored(monkeypatch):
         return step(self, now_us) and None
 
     monkeypatch.setattr(repair.Repair, "step", on_compaction)
-    with pytest.raises(StorageError, match="fails its checksum"):
+    with pytest.raises(AssertionError, match="was not stored"):
         for seed in range(20):
             run_seed(seed)
 
@@ -152,19 +156,15 @@ def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
     assert balance(cluster, 2) == SOUND
 
 
-def stranded(protocol, keys=0, version=NEWEST_VERSION):
+def stranded(protocol):
     """Return a cluster whose third replica is down, and lacks a write whose record is damaged at the first."""
     cluster = ByHand(3, protocol=protocol, **RETAINING)
-    cluster.versions = [version] * 3
-    for i in range(3):
-        cluster.crash(i)
-        cluster.restart(i)
     if protocol != "epaxos":
         cluster.wake(0, "election")
     run(cluster, 3)
     cluster.crash(2)
     before = replaceable(cluster, 0)
-    cluster.submit(1, set_("balance", "sound"), *(set_(f"k{key}", "v" * 60_000) for key in range(keys)))
+    cluster.submit(1, set_("balance", "sound"))
     run(cluster, 1)
     key = next(key for key in replaceable(cluster, 0) if key not in before and key[:1] in b"cl")
     cluster.sites[0].disk.damage(key)
@@ -172,7 +172,7 @@ def stranded(protocol, keys=0, version=NEWEST_VERSION):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
+def test_a_confirmed_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
     cluster, key = stranded(protocol)
     checkpoint(cluster)
     cluster.crash(1)
@@ -182,32 +182,42 @@ def test_a_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
     assert balance(cluster, 2) == SOUND and not pending(cluster, 0)
 
 
-def test_no_peer_is_sent_to_a_snapshot_while_the_first_release_may_return():
-    cluster, key = stranded("epaxos", version=FIRST_VERSION)
-    cluster.turn(0, Damaged(key))
-    run(cluster, 5)
-    assert status(cluster, 0)["kept"] and not cluster.sites[0].engine.checkpoints.own.deleted
-
-
 def test_a_dispute_ends_the_transfer_of_an_unconfirmed_snapshot():
-    """The memory of A is damaged too. With C's copy its state would have a majority, and the healthy B would stop."""
-    cluster, key = stranded("epaxos", keys=10)
+    """The memory of A is damaged. With C's copy its state would have a majority, and the healthy B would stop."""
+    cluster = begun(**RETAINING)
+    cluster.crash(2)
     cluster.damage(0, set_("balance", "wrong"))
-    cluster.crash(1)
-    cluster.turn(0, Damaged(key))
-    cluster.restart(2)
+    cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
+    run(cluster, 1, lambda flight: not isinstance(flight.message, Kept))
 
-    def first_parts(flight):
-        return not (isinstance(flight.message, Part) and flight.message.part > 3)
+    def is_answered(message):
+        turn = cluster.turn(0, Receive(peer=2, message=message))
+        return any(isinstance(each, Part) for _, each in turn.sends)
 
-    run(cluster, 4, first_parts)
-    assert status(cluster, 2)["fetched_bytes"]
-    cluster.restart(1)
-    run(cluster, 2, lambda flight: first_parts(flight) and flight.target != 2)
-    assert status(cluster, 0)["differs_from"]
-    run(cluster, 15, lambda flight: (flight.source, flight.target) != (1, 2))
+    assert is_answered(FetchAny(number=0, part=0)) and is_answered(Fetch(number=1, part=1))
+    cluster.turn(0, Receive(peer=1, message=cluster.sites[1].engine.checkpoints.own))
+    assert status(cluster, 0)["differs_from"] and not is_answered(Fetch(number=1, part=1))
+
+
+def test_a_disk_with_too_many_damaged_records_is_never_reported_as_sound(monkeypatch):
+    monkeypatch.setattr(repair, "KEYS_MAX", 1)
+    cluster = begun(**RETAINING)
+    for key in (keys := replaceable(cluster, 0)[:2]):
+        spoil(cluster, 0, key)
     run(cluster, 10)
-    assert cluster.sites[1].up and balance(cluster, 2) == SOUND
+    assert not pending(cluster, 0) and cluster.sites[0].engine.repair.incurable == {keys[1]}
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS[1:])
+def test_a_start_passes_over_all_covered_entries_or_a_damaged_summary(protocol):
+    for keys in ([entry_key(index) for index in (1, 2)], [SUMMARY_KEY]):
+        cluster = begun(protocol, **RETAINING)
+        checkpoint(cluster)
+        cluster.crash(1)
+        for key in keys:
+            cluster.sites[1].disk.damage(key)
+        cluster.restart(1)
+        assert balance(cluster, 1) == SOUND
 
 
 def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():

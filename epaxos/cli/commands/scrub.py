@@ -17,8 +17,8 @@ from epaxos.terminal.console import Console
 def scrub(at: str | None, config_path: str, overrides: Sequence[str], as_json: bool) -> int:
     """Check the disks of running replicas now, and have damaged records repaired.
 
-    Each replica reads all its records, at most 4 MiB a second, while it serves. It does so once a day by itself. Exit 0
-    if every replica was checked and is sound; otherwise 1. An interrupt does not stop the replicas' checks.
+    Each replica reads all its records, at most 16 MiB a second, while it serves. It does so once a day by itself. Exit
+    0 if every replica was checked and is sound; otherwise 1. An interrupt does not stop the replicas' checks.
 
     Example: epaxos scrub --config cluster.toml
     """

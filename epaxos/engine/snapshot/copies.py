@@ -52,8 +52,8 @@ class SnapshotCopies:
         self.compacted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log.
 
-        It may fall: a replica also names a part of its log that is damaged, until that is repaired. A peer that lacks
-        commands before this checkpoint fetches a snapshot.
+        A peer that lacks commands before this checkpoint fetches a snapshot. It may fall: release 0.5.0 also names a
+        part of its log that is damaged, until that is repaired.
         """
         self.versions = [0] * n
         """For each replica, the `SnapshotManifest.version` of its newest snapshot."""

@@ -9,6 +9,9 @@ still needed, to compare logs. So is the state of `Dedup`, which says which batc
 be rebuilt without the entries. One record has all three. A replica that still lacks such entries gets a snapshot, and
 the record with it (`Install`).
 
+The log before the last checkpoint stays for a while, for followers that lag. A start reads its `Summary` instead, so a
+damaged entry there does not keep the replica from starting.
+
 `Member` owns the log, and emits its saves.
 """
 
@@ -18,6 +21,7 @@ import abc
 import struct
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import cbor2
@@ -26,7 +30,7 @@ from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.protocols.interface import LogView
 from epaxos.protocols.leader.dedup import NOTHING_DECIDED, Decided
-from epaxos.storage.damage import damaged, newer, scan_garbage
+from epaxos.storage.damage import SpoiledRecord, damaged, newer, scan_garbage
 
 RECORD_VERSION: Final = 1
 ENTRY_HEADER: Final = struct.Struct("<BQ")
@@ -37,6 +41,10 @@ The key of the record is the letter l and the index (u64, big-endian).
 BASE_KEY: Final = b"f"
 BASE_VERSION: Final = 1
 """The version of the record under `BASE_KEY`, whose value is CBOR [version, behind, term, decided], as in `Base`."""
+SUMMARY_KEY: Final = b"fs"
+"""The key of the `Summary`. Value: CBOR [upto, [[index, term], …], decided]."""
+SUMMARY_SINCE: Final = 6
+"""The cluster version from which on it is written."""
 
 
 class Entry(NamedTuple):
@@ -109,11 +117,36 @@ def encode_base(base: Base) -> bytes:
     return cbor.dumps([BASE_VERSION, *base])
 
 
+class Summary(NamedTuple):
+    """All that a start needs to know of the executed entries up to a checkpoint. They never change."""
+
+    upto: int = 0
+    terms: Sequence[tuple[int, int]] = ()
+    """(index, term) of the first entry of each term."""
+    decided: Decided = NOTHING_DECIDED
+    """The state of `Dedup` after the log up to `upto`, or further."""
+
+
+NO_SUMMARY: Final = Summary()
+
+
+def load_summary(log: LogView) -> Summary:
+    """Return the summary on disk. Without a sound one, a start reads the entries themselves."""
+    try:
+        value = log.get(SUMMARY_KEY)
+    except SpoiledRecord:
+        return NO_SUMMARY
+    if value is None:
+        return NO_SUMMARY
+    upto, terms, decided = cbor2.loads(value)
+    return Summary(upto, terms, Decided(*decided))
+
+
 class Entries(abc.ABC):
     """The entries after `base`, up to `last`. The methods change memory only, and `Member` emits the saves."""
 
-    def __init__(self, view: LogView, base: Base) -> None:
-        """Read the entries from disk. Raises StorageError if they do not fit together."""
+    def __init__(self, view: LogView, base: Base, summary: Summary = NO_SUMMARY) -> None:
+        """Read the entries after the summary from disk. Raises StorageError if they do not fit together."""
         self._view = view
         self._entries: dict[int, Entry] = {}
         self._unsynced: deque[tuple[int, int]] = deque()
@@ -127,8 +160,8 @@ class Entries(abc.ABC):
         for key, _ in scan_garbage(view, b"l", first):
             self._erased = int.from_bytes(key[1:], "big") - 1
             break
-        self.last = base.behind
-        for key, value in view.scan(first, b"m"):
+        self.last = max(base.behind, summary.upto)
+        for key, value in view.scan(entry_key(self.last + 1), b"m"):
             self._found(int.from_bytes(key[1:], "big"), value)
         self._lowest = self.last + 1
         """Entries below this index are not in memory."""
@@ -150,6 +183,10 @@ class Entries(abc.ABC):
     @abc.abstractmethod
     def contradicting(self, base: Base) -> range:
         """Return the indices of the entries that cannot follow the snapshot with this base."""
+
+    def terms(self, upto: int) -> list[tuple[int, int]]:
+        """Return `Summary.terms`, which only a log that is compared by its terms has."""
+        return []
 
     def get(self, index: int) -> Entry | None:
         """Return the entry at `index` from memory or disk, if there is one."""
@@ -213,11 +250,12 @@ class Entries(abc.ABC):
 class Log(Entries):
     """Entries without gaps, each with the term that first proposed it."""
 
-    def __init__(self, view: LogView, base: Base) -> None:
-        self._starts = [base.behind]
+    def __init__(self, view: LogView, base: Base, summary: Summary = NO_SUMMARY) -> None:
+        later = [(index, term) for index, term in summary.terms if index > base.behind]
+        self._starts = [base.behind, *(index for index, _ in later)]
         """The base, and the indices after it at which a new term begins. `_terms` has the terms."""
-        self._terms = [base.term]
-        super().__init__(view, base)
+        self._terms = [base.term, *(term for _, term in later)]
+        super().__init__(view, base, summary)
 
     def _found(self, index: int, value: bytes) -> None:
         if index != self.last + 1:
@@ -236,6 +274,9 @@ class Log(Entries):
         """Return the term of the entry at `index`, which is between `base` and `last`."""
         assert index >= self.base, f"the log begins after entry {self.base}, but the request is for {index}"
         return self._terms[bisect_right(self._starts, index) - 1]
+
+    def terms(self, upto: int) -> list[tuple[int, int]]:
+        return [(index, term) for index, term in zip(self._starts, self._terms, strict=True) if index <= upto]
 
     def holds(self, index: int, term: int) -> bool:
         """True if the entry at `index` has that term. All entries before it are then equal too (log matching).

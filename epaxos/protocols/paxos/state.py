@@ -17,17 +17,17 @@ from epaxos.command import NOP
 from epaxos.ids import Ballot
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random
 from epaxos.protocols.leader.ballots import BallotMember
-from epaxos.protocols.leader.entries import Base, Entries, Entry, entry_key
+from epaxos.protocols.leader.entries import NO_SUMMARY, Base, Entries, Entry, Summary, entry_key
 from epaxos.protocols.paxos.synod import Decree
 from epaxos.quorums import flexible
-from epaxos.storage.damage import scan_garbage
+from epaxos.storage.damage import scan_keys
 
 
 class Slots(Entries):
     """The votes by slot. There may be gaps after the commit index."""
 
-    def __init__(self, view: LogView, base: Base) -> None:
-        super().__init__(view, base)
+    def __init__(self, view: LogView, base: Base, summary: Summary = NO_SUMMARY) -> None:
+        super().__init__(view, base, summary)
         self.matched = base.behind
         """All slots up to here are chosen, or have a vote of the promised ballot. `durable` rises no further, since a
         leader counts all slots up to `durable` as its own votes."""
@@ -74,7 +74,7 @@ class Slots(Entries):
 
         The scan lists damaged records too, and reading one raises an error. If skipped, it would pass for a gap.
         """
-        stored = (int.from_bytes(key[1:], "big") for key, _ in scan_garbage(self._view, entry_key(first), b"m"))
+        stored = (int.from_bytes(key[1:], "big") for key, _ in scan_keys(self._view, entry_key(first), b"m"))
         for slot, _ in groupby(heapq.merge(stored, sorted(slot for slot in self._entries if slot >= first))):
             yield slot, self.entry(slot)
 

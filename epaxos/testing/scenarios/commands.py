@@ -482,16 +482,19 @@ VERBS: Final[dict[str, Verb]] = {
     ),
     "spoil": Verb(
         Usage(
-            "spoil SITE [ID] [snapshot=N] [key=HEX] [undo]",
-            "the records of that id, snapshot or key fail their checksums, or no longer",
-            ("snapshot", "key"),
+            "spoil SITE [ID] [snapshot=N] [key=HEX] [flaw=value|decay|key] [undo]",
+            "the records of that id, snapshot or key fail their checksums, or no longer; reads meet a `decay` only "
+            "after a restart",
+            ("snapshot", "key", "flaw"),
         ),
         snapshots.spoil,
     ),
     "find": Verb(
         Usage("find SITE [key=HEX]", "SITE learns of its damaged records, or of that one", ("key",)), snapshots.find
     ),
-    "end-scrub": Verb(Usage("end-scrub SITE", "a scrub at SITE has read all records"), snapshots.end_scrub),
+    "end-scrub": Verb(
+        Usage("end-scrub SITE [failed]", "a scrub at SITE has read all records, or has failed"), snapshots.end_scrub
+    ),
     "garble": Verb(
         Usage("garble FROM->TO Part [WORD]...", "a bit flips in these parts of a snapshot"), snapshots.garble
     ),

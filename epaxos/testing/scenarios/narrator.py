@@ -182,7 +182,7 @@ class Narrator:
             site = self.cluster.sites[each.site]
             if each.bound or not site.up or site.incarnation != each.incarnation or not self._founds(site):
                 continue
-            with unspoiled(self.cluster.spoiled[each.site]):
+            with unspoiled(self.cluster.flaws[each.site]):
                 carried = list(self.view.carried(site.protocol))
             for id_, batch in carried:
                 mine = (batch.name.origin, batch.name.incarnation) == (each.site, each.incarnation)
@@ -270,7 +270,7 @@ class Narrator:
         epoch = site.engine.epoch_log.current
         if not site.up:
             return self.stored(i)
-        with unspoiled(self.cluster.spoiled[i]):
+        with unspoiled(self.cluster.flaws[i]):
             return self._view_of(epoch.number).rows(site.protocol, self.words_of(epoch.number)) if epoch.votes else []
 
     def stored(self, i: ReplicaId) -> list[Row]:

@@ -121,10 +121,10 @@ def _input(event: _Told) -> Input:
             return Heard(peer=peer, is_sending=is_sending)
         case events.DiskBehind(_, percent):
             return Backlog(percent)
-        case events.Find(_, key):
-            return Damaged(key)
-        case events.EndScrub():
-            return Scrubbed()
+        case events.Find(_, key, is_incurable):
+            return Damaged(key, is_incurable)
+        case events.EndScrub(_, is_whole):
+            return Scrubbed(is_whole)
 
 
 Happening = tuple[Event, Callable[[], object]]
@@ -177,8 +177,8 @@ class Rehearsal:
                 return event, partial(held.add, me)
             case events.SetWall(me, wall_us):
                 return event, partial(cluster.set_wall, me, wall_us)
-            case events.Spoil(me, key, is_undone):
-                return event, partial(cluster.spoiled[me].discard if is_undone else cluster.spoiled[me].add, key)
+            case events.Spoil(me, key, flaw):
+                return event, partial(cluster.spoil, me, key, flaw)
             case events.Restart(me, alone) if not site.up:
                 return event, partial(cluster.restart, me, alone=alone)
             case _ if not site.up:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from epaxos.engine.snapshot.store import part_key
-from epaxos.engine.submission import Damaged, Scrubbed
+from epaxos.engine.submission import Scrubbed
 from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId
 from epaxos.messages import Part
@@ -14,7 +14,7 @@ from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.byhand import LETTERS
 from epaxos.testing.scenarios.arguments import ScenarioError, Words, number, under_way
 from epaxos.testing.scenarios.narrator import Narrator
-from epaxos.testing.spoiling import id_of
+from epaxos.testing.spoiling import Flaw, id_of
 
 
 def damage(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -26,8 +26,12 @@ def damage(narrator: Narrator, words: Words) -> Iterator[str]:
 def spoil(narrator: Narrator, words: Words) -> Iterator[str]:
     """Damage stored records of one replica, or mend them."""
     i, is_undone = words.replica(), words.flag("undo")
-    spoiled, keys = narrator.cluster.spoiled[i], _records(narrator, words, i)
-    (spoiled.difference_update if is_undone else spoiled.update)(keys)
+    try:
+        flaw = Flaw(words.options.get("flaw", "value"))
+    except ValueError:
+        raise ScenarioError(f"flaw= takes one of {', '.join(each.value for each in Flaw)}") from None
+    for key in _records(narrator, words, i):
+        narrator.cluster.spoil(i, key, None if is_undone else flaw)
     return iter(())
 
 
@@ -54,14 +58,14 @@ def _records(narrator: Narrator, words: Words, i: ReplicaId) -> list[bytes]:
 def find(narrator: Narrator, words: Words) -> Iterator[str]:
     """Tell a replica of one damaged record, or of all."""
     i = words.up()
-    keys = _records(narrator, words, i) if words.options else sorted(narrator.cluster.spoiled[i])
-    yield from narrator.event(lambda: narrator.cluster.turn(i, *map(Damaged, keys)))
+    keys = _records(narrator, words, i) if words.options else sorted(narrator.cluster.flaws[i])
+    yield from narrator.event(lambda: narrator.cluster.find(i, *keys))
 
 
 def end_scrub(narrator: Narrator, words: Words) -> Iterator[str]:
     """Tell a replica that a scrub has ended."""
-    i = words.up()
-    yield from narrator.event(lambda: narrator.cluster.turn(i, Scrubbed()))
+    i, has_failed = words.up(), words.flag("failed")
+    yield from narrator.event(lambda: narrator.cluster.turn(i, Scrubbed(is_whole=not has_failed)))
 
 
 def garble(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -89,10 +93,10 @@ def show(narrator: Narrator, words: Words) -> Iterator[str]:
     """Yield a line for each running replica. Each fetched snapshot begins an incarnation."""
     for i, site in enumerate(narrator.cluster.sites):
         if site.up:
-            checkpoints = site.engine.checkpoints
+            checkpoints, repair = site.engine.checkpoints, site.engine.repair
             held = " ".join(str(manifest.number) for manifest in checkpoints.snapshots.manifests)
             yield (
                 f"{LETTERS[i]}  checkpoint={checkpoints.number} snapshots={{{held}}}"
                 f" compacted={checkpoints.retention.compacted} incarnation={site.incarnation}"
-                f"{' fetching' * checkpoints.needs_snapshot}{' damaged' * bool(site.engine.repair.pending)}"
+                f"{' fetching' * checkpoints.needs_snapshot}{' damaged' * bool(repair.pending or repair.incurable)}"
             )

@@ -227,12 +227,12 @@ def _of_a_site(
 def _of_damage(event: Spoil | Find | EndScrub) -> str:
     site = LETTERS[event.site]
     match event:
-        case Spoil(_, key, is_undone):
-            return f"spoil {site} key={key.hex()}{' undo' * is_undone}"
+        case Spoil(_, key, flaw):
+            return f"spoil {site} key={key.hex()} {'undo' if flaw is None else f'flaw={flaw.value}'}"
         case Find(_, key):
             return f"find {site} key={key.hex()}"
-        case EndScrub():
-            return f"end-scrub {site}"
+        case EndScrub(_, is_whole):
+            return f"end-scrub {site}{'' if is_whole else ' failed'}"
 
 
 def _command(packed: bytes) -> str:

@@ -1,15 +1,15 @@
-"""Damaged records: flipped bits on the disks of replicas that run or are down, and the scrubs that find them.
+"""Damaged records on the disks of replicas that run or are down, the scrubs that find them, and the operator.
 
 A start that meets a damaged record is refused. An operator would replace that replica. Here the disk gives the right
 bytes back instead, so the run goes on with the same members.
 
-The same happens when no repair can exist. If VA is frozen, and the only other copy of an entry that IR lacks is damaged
-at the leader, nothing commits. So a replica that cannot read what a peer asks for counts as one that is down, and the
-cluster must serve if the others are a quorum.
+**The promise.** If the voters without an unrepaired record are a quorum of each epoch that is still needed, they serve,
+at the latest once the damaged replicas are paused. `Damage.intervene` does what the manual tells an operator then.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from epaxos.engine.apply.applied_log import APPLIED, CUT, RESULTS
@@ -20,13 +20,15 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Incarnation
+from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim.cluster import SimCluster
+from epaxos.testing.sim.faults import DAMAGED_KEY, DECAY
 from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
-from epaxos.testing.spoiling import id_of
+from epaxos.testing.spoiling import Flaw, id_of
 
 REPAIR_US: Final = 12_000_000
-"""The time after the last fault for which a cluster may wait for a record that no quorum can read."""
+"""The time for which the operator lets commands wait, and for which it then pauses the damaged replicas."""
 SCRUB_US: Final = 1_000_000
 """The longest time until a scrub finds damage."""
 
@@ -37,30 +39,39 @@ class Damage:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._rng = cluster.forks["damage"]
+        kinds = cluster.swarm.kinds
+        self._flaws = [Flaw.VALUE, *[Flaw.DECAY] * (DECAY in kinds), *[Flaw.KEY] * (DAMAGED_KEY in kinds)]
         self._scrubs = 0
         """The number of scrubs that are due."""
+        self._has_paused = False
 
     def strike(self, node: Node) -> None:
         """Damage a few records of one replica."""
         cluster, rng = self._cluster, self._rng
-        keys = [key for key, _ in node.disk.scan(b"", END_OF_KEYS) if self._may_spoil(node, key)]
+        if not node.incarnation.number or node.has_waiting(Scrubbed):  # that scrub would seem to have missed it
+            return
+        flaw = pick(cluster.forks["damage.flaws"], self._flaws)
+        keys = [key for key, _ in node.disk.scan(b"", END_OF_KEYS)]
         if chance(rng, 0.6):  # peers ask for the newest decisions
-            ids = {key: id_ for key in keys if (id_ := self._id_of(key))}
+            ids = {key: id_ for key in keys if (id_ := self._id_of(key)) and self._may_spoil(node, key, flaw)}
             keys = sorted(ids, key=ids.__getitem__)[-12:]
         for _ in range(between(rng, 1, 3) if keys else 0):
             key = pick(rng, keys)
-            cluster.trace.line(f"{cluster.now_us} {node.me} has a damaged record {key!r}")
-            node.spoil(key)
+            if self._may_spoil(node, key, flaw):
+                cluster.trace.line(f"{cluster.now_us} {node.me} has a damaged record {key!r}: {flaw.value}")
+                node.spoil(key, flaw)
+            else:
+                cluster.record.excused[Excuse.NEEDED_RECORD] += 1
         self.scrub_soon(node)
 
-    def _may_spoil(self, node: Node, key: bytes) -> bool:
+    def _may_spoil(self, node: Node, key: bytes, flaw: Flaw) -> bool:
         """True unless the replica itself would read the record while it runs, and rightly stop."""
-        if key.startswith(STAGED) or not node.incarnation.number:
+        if key.startswith(STAGED):
             return False
         id_ = self._id_of(key)
         if node.up and id_ is not None and id_.epoch == node.engine.epoch:
             return id_._replace(epoch=0) in node.executor.executed()
-        return not node.up or self._is_replaceable(key)
+        return not node.up or flaw is Flaw.DECAY or self._is_replaceable(key)
 
     def _id_of(self, key: bytes) -> InstanceId | None:
         return id_of(key, lambda epoch: self._cluster.epochs[epoch].configuration.protocol)
@@ -70,9 +81,11 @@ class Damage:
         is_applied = key[:1] in (APPLIED, RESULTS) and key != CUT
         return is_applied or any(each(key) is not None for each in (snapshot_of, pulled_scc, self._id_of))
 
+    # -- scrubs
+
     def scrub_soon(self, node: Node) -> None:
         """Let a scrub of this incarnation end after a while, if there is damage."""
-        if node.up and node.spoiled:
+        if node.up and node.flaws:
             self._scrub_after(log_between(self._rng, 1_000, SCRUB_US), node)
 
     def _scrub_after(self, delay_us: int, node: Node) -> None:
@@ -80,38 +93,84 @@ class Damage:
         self._cluster.after(delay_us, self._scrub, node, node.incarnation)
 
     def _scrub(self, node: Node, incarnation: Incarnation) -> None:
+        """End a scrub. Some fail before they find anything, and some are followed by another."""
         self._scrubs -= 1
         if node.up and node.incarnation == incarnation:
-            for key in node.damaged():
-                node.put(Damaged(key))
-            node.put(Scrubbed())
+            is_whole = chance(self._rng, 0.7)
+            for key in node.damaged() if is_whole else ():
+                node.put(Damaged(key, node.flaws[key] is Flaw.KEY))
+            node.put(Scrubbed(is_whole))
+            if not is_whole or chance(self._rng, 0.5):
+                self.scrub_soon(node)
+
+    # -- the end
 
     def remaining(self) -> list[tuple[ReplicaId, bytes]]:
-        """Return the damaged records that are not repaired, except reported ones that no checkpoint replaces."""
+        """Return the damage that is neither repaired nor `lasting`, and the findings whose record is sound again."""
         return [
             (node.me, key)
             for node in self._cluster.nodes
-            for key in node.damaged()
-            if key not in node.repaired and (self._is_replaceable(key) or key not in node.engine.repair.pending)
+            for key in sorted({*node.unrepaired(), *node.engine.repair.pending} - self.lasting(node))
         ]
 
+    def lasting(self, node: Node) -> set[bytes]:
+        """Return the keys of the damage that a replica reports, and that no checkpoint repairs."""
+        repair = node.engine.repair
+        single = {key for key in node.damaged() if key in repair.pending and not self._is_replaceable(key)}
+        return single | (repair.incurable - repair.pending.keys())
+
     def rests(self) -> bool:
-        """True if no damage remains. A learner waits for the checkpoints of voters, so these go on scrubbing for it."""
+        """True if no damage remains. Until then scrubs go on, also at the voters whose checkpoints a learner needs."""
         nodes, remaining = self._cluster.nodes, self.remaining()
-        if remaining and not self._scrubs and not any(nodes[replica].serves for replica, _ in remaining):
+        if remaining and not self._scrubs:
+            is_waiting = not any(nodes[replica].serves for replica, _ in remaining)
             for node in nodes:
-                self._scrub_after(SCRUB_US, node)
+                if is_waiting or node.engine.repair.pending.keys() - node.damaged():
+                    self._scrub_after(SCRUB_US, node)
         return not remaining and not self._scrubs
 
-    def give_up(self, *, is_one_silent: bool) -> bool:
-        """Mend the records that peers have asked for, if too few replicas can do without them. Return whether."""
-        configuration = self._cluster.latest
-        _, election = PROTOCOLS[configuration.protocol].quorums(configuration.n, configuration.options)
-        withholding = [node for node in self._cluster.nodes if node.withheld & node.spoiled - node.repaired]
-        if not withholding or (not is_one_silent and len(withholding) <= configuration.n - election):
-            return False
-        for node in withholding:
-            self._cluster.trace.line(f"{self._cluster.now_us} {node.me} reads {sorted(node.withheld)} again")
-            for key in sorted(node.withheld):
-                node.mend(key)
-        return True
+    def intervene(self, silent: Collection[Node]) -> Excuse | None:
+        """Act on commands that have waited for `REPAIR_US`, if a peer has asked for a damaged record.
+
+        Return the excuse for the wait, or None. With `NO_SOUND_QUORUM` the caller lets the `silent` replicas continue.
+        """
+        cluster = self._cluster
+        damaged = [node for node in cluster.nodes if node.unrepaired()]
+        if not any(node.withheld for node in damaged):
+            return None
+        if self._has_quorums(silent, damaged):
+            if self._has_paused:
+                return None
+            self._has_paused = True
+            for node in damaged:
+                node.pause(cluster.now_us + REPAIR_US)
+            return Excuse.PAUSED
+        if silent:
+            return Excuse.NO_SOUND_QUORUM
+        lost = [(node, key) for node in damaged for key in sorted(node.withheld) if not self._has_sound_copy(key)]
+        for node, key in lost:
+            node.mend(key)
+        return Excuse.NO_SOUND_COPY if lost else None
+
+    def _has_quorums(self, silent: Collection[Node], damaged: Collection[Node]) -> bool:
+        """True if the other voters are a quorum of each epoch that some voter which is not silent has yet to leave."""
+        cluster, without = self._cluster, {*silent, *damaged}
+        voters = cluster.epochs[cluster.latest.epoch].lanes
+        oldest = min(node.engine.epoch for node in cluster.nodes if node.me in voters and node not in silent)
+        return all(
+            sum(node.me in epoch.lanes and node not in without for node in cluster.nodes)
+            >= max(PROTOCOLS[epoch.configuration.protocol].quorums(epoch.configuration.n, epoch.configuration.options))
+            for number, epoch in cluster.epochs.items()
+            if number >= oldest
+        )
+
+    def _has_sound_copy(self, key: bytes) -> bool:
+        """True if some voter can read the record, and has executed its command."""
+        cluster, id_ = self._cluster, self._id_of(key)
+        return any(
+            node.me in cluster.epochs[cluster.latest.epoch].lanes
+            and key not in node.flaws
+            and node.disk.get(key) is not None
+            and (id_ is None or id_.epoch != node.engine.epoch or id_._replace(epoch=0) in node.executor.executed())
+            for node in cluster.nodes
+        )

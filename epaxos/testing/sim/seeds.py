@@ -6,7 +6,7 @@ import gc
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from epaxos.command import NOP
 from epaxos.protocols.registry import PROTOCOLS, Factory
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
+from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
@@ -73,6 +74,8 @@ class SeedResult:
     """The number of incarnations that ended because the state of a peer had arrived."""
     epochs: tuple[str, ...] = ()
     """The protocol of each epoch."""
+    excused: dict[str, int] = field(default_factory=dict)
+    """How often each `Excuse` was used, by its label."""
 
     @property
     def recoveries(self) -> int:
@@ -142,7 +145,8 @@ def run_seed(
         cells={Cell(*cell): count for cell, count in world.cells.items()},
         sim_us=world.now_us,
         cpu_s=time.process_time() - begun,
-        undecided=len(world.record.undecided),
+        undecided=world.record.excused[Excuse.UNDECIDED_HISTORY],
+        excused={excuse.label: count for excuse, count in world.record.excused.items() if count},
         violations=violations,
     )
 

@@ -5,13 +5,14 @@ One of them may outlast all other faults. It then ends when the other replicas h
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from epaxos.protocols.interface import NEVER
-from epaxos.testing.checkers.record import Call, Outcome
+from epaxos.testing.checkers.record import Call
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.loads.workload import Clients
+from epaxos.testing.sim.loads.workload import Clients, Errand
 from epaxos.testing.sim.node import Node
 
 SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
@@ -25,7 +26,8 @@ class Silence:
         self._node = node
         self._kind = kind
         self._others = [other for other in cluster.nodes if other is not node]
-        self._calls: list[Call] = []
+        self._errands: list[Errand] = []
+        self.silent = [node]
 
     def begin(self) -> None:
         """Silence the replica. A restart ends a freeze or a hung disk."""
@@ -55,12 +57,8 @@ class Silence:
     def outlast(self, clients: Clients) -> None:
         """Continue after all other faults were healed, and submit a command at every other replica."""
         self.begin()
-        calls = self._cluster.record.calls
-        before = len(calls)
-        for other in self._others:
-            clients.visit(other)
-        self._calls = calls[before:]
+        self._errands = [Errand(clients, partial(clients.visit, other)) for other in self._others]
 
     def unserved(self) -> list[Call]:
-        """Return the commands of `outlast` that have no outcome yet."""
-        return [call for call in self._calls if call.outcome is Outcome.OPEN]
+        """Return the commands of `outlast` that have not succeeded yet."""
+        return [call for errand in self._errands for call in errand.unserved()]

@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.protocols.view import Cell
+from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.seeds import SeedResult
@@ -34,6 +35,7 @@ class Summary:
     changing_seeds: int = field(default=0, kw_only=True)
     """The number of seeds with several changes."""
     retired: int = field(default=0, kw_only=True)
+    excused: Counter[str] = field(default_factory=Counter, kw_only=True)
     recoveries: int = 0
     instances: int = 0
     nops: int = 0
@@ -72,6 +74,7 @@ class Summary:
         self.cpu_s += result.cpu_s
         self.settings[f"{result.protocol} n={result.n}"] += 1
         self.struck.update(result.struck)
+        self.excused.update(result.excused)
         if result.protocol in PROTOCOLS:
             self.cells.setdefault(result.protocol, Counter()).update(result.cells)
         self.violations += [(result.seed, what) for what in result.violations]
@@ -94,6 +97,7 @@ class Summary:
             **{name: getattr(self, name) for name in plain},
             "settings": dict(sorted(self.settings.items())),
             "struck": dict(sorted(self.struck.items())),
+            "excused": {excuse.label: self.excused[excuse.label] for excuse in Excuse},
             "cells": {
                 protocol: {str(cell): count for cell, count in sorted(cells.items())}
                 for protocol, cells in sorted(self.cells.items())
@@ -118,8 +122,8 @@ class Summary:
             f"struck: {_listed(self.struck)}",
             *map(self._covered, sorted(self.cells)),
         ]
-        if self.undecided:
-            lines.append(f"{self.undecided} histories too contended for the linearizability checker")
+        lines.append(f"excused: {len(+self.excused)} of the {len(Excuse)} outcomes in epaxos.testing.excuses")
+        lines += (f"{count:8} {each.label}: {each.value}" for each in Excuse if (count := self.excused[each.label]))
         lines.append(f"{len(self.violations)} violations")
         return "\n".join(lines)
 

@@ -41,6 +41,7 @@ from epaxos.testing import events
 from epaxos.testing.byhand import START_US
 from epaxos.testing.checkers.record import Call, Incarnation
 from epaxos.testing.events import Event
+from epaxos.testing.spoiling import Flaw
 
 
 @dataclass
@@ -95,9 +96,9 @@ class Tape:
         self._shifts_us[me, mono_us] = self._by_hand_us[me] - mono_us
         self._clocks[me] = mono_us
 
-    def spoiled(self, me: ReplicaId, key: bytes, *, is_undone: bool = False) -> None:
+    def spoiled(self, me: ReplicaId, key: bytes, flaw: Flaw | None) -> None:
         """Record that a stored record is damaged, or sound again."""
-        self.events.append(events.Spoil(me, key, is_undone))
+        self.events.append(events.Spoil(me, key, flaw))
 
     def cut(self) -> None:
         """Record that the last turn began an epoch, such as one with a core, or that a start was refused."""
@@ -142,10 +143,10 @@ class Tape:
                 yield events.Measure(me, peer, rtt_us)
             case Heard(peer=peer, is_sending=is_sending):
                 yield events.Hear(me, peer, is_sending)
-            case Damaged(key):
-                yield events.Find(me, key)
-            case Scrubbed():
-                yield events.EndScrub(me)
+            case Damaged(key, is_incurable):
+                yield events.Find(me, key, is_incurable)
+            case Scrubbed(is_whole):
+                yield events.EndScrub(me, is_whole)
             case Version() | Change() | PeerEpoch() | PeerHealth() | PullFrom() | GiveUpLeases():
                 pass  # a run on tape has one release and one epoch
             case Clock():

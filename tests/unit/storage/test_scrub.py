@@ -60,7 +60,7 @@ def test_each_damaged_value_is_named_once(store, tmp_path):
     file, keys = tmp_path / "data.mdb", [b"key 0001", b"key 0500", b"key 0999"]
     for key in keys:
         overwrite(file, file.read_bytes().rindex(RECORDS[key][:12]), b"!")
-    assert scrubbed(store) == (keys, "")
+    assert scrubbed(store) == (keys[::-1], "")
 
 
 def test_a_zeroed_page_is_reported_and_the_scrub_goes_on(store, tmp_path):

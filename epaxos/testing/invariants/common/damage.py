@@ -6,9 +6,13 @@ is guessed, and that a majority serves. A replica that stops for a record which 
 
 from __future__ import annotations
 
+from epaxos.engine.epochs.history import stored_epochs
+from epaxos.engine.snapshot.store import Snapshots
 from epaxos.ids import ReplicaId
+from epaxos.protocols.leader.entries import SUMMARY_KEY
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.spoiling import Flaw, Flaws
 
 
 class Repairs(Invariant):
@@ -27,9 +31,19 @@ class Repairs(Invariant):
     def repaired(self, incarnation: Incarnation, key: bytes) -> None:
         self._repaired.add((incarnation.replica, key))
 
-    def refused(self, incarnation: Incarnation, key: bytes) -> None:
+    def refused(self, incarnation: Incarnation, key: bytes, flaws: Flaws) -> None:
         if (incarnation.replica, key) in self._repaired:
             raise self.no(f"{incarnation} does not start because of {key!r}, which was reported as repaired")
+        if flaws.get(key) is Flaw.VALUE and self._is_covered(incarnation.replica, key, flaws):
+            raise self.no(f"{incarnation} does not start because of the entry {key!r}, which its snapshot covers")
+
+    def _is_covered(self, replica: ReplicaId, key: bytes, flaws: Flaws) -> bool:
+        """True for an entry before the newest snapshot, in the first epoch of a voter with a leader (DR9)."""
+        disk, spec = self.record.disks()[replica], self.record.spec
+        if spec is None or not spec.has_leader or self.record.newer or SUMMARY_KEY in flaws or stored_epochs(disk):
+            return False
+        id_, manifest = spec.view().place(key), Snapshots(disk, 1).manifest
+        return id_ is not None and manifest is not None and id_.slot <= manifest.executed.watermark[0]
 
     def finished(self, final: Final) -> None:
         for replica, key in final.damaged:

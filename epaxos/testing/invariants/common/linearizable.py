@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from epaxos.testing.checkers.keyed import Observed, judge
 from epaxos.testing.checkers.record import Outcome, Record
+from epaxos.testing.excuses import Excuse
 from epaxos.testing.invariants.base import Final, Invariant
 
 
@@ -19,7 +20,7 @@ class HistoryLinearizable(Invariant):
         judgement = judge(observed(self.record))
         for key, history in judgement.broken.items():
             raise self.no(f"the history of {key!r} is not linearizable up to its {len(history)}th operation")
-        self.record.undecided += judgement.undecided
+        self.record.excused[Excuse.UNDECIDED_HISTORY] += len(judgement.undecided)
 
 
 def observed(record: Record) -> Iterator[Observed]:

@@ -20,6 +20,7 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
+from epaxos.testing.excuses import Excuse
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import Final, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
@@ -100,7 +101,7 @@ class GoneForGood(Invariant):
             if verdict is Verdict.BROKEN:
                 raise self.no(f"a value of {key!r} came back, or an older one was read")
             if verdict is Verdict.UNDECIDED:
-                self.record.undecided.append(key)
+                self.record.excused[Excuse.UNDECIDED_HISTORY] += 1
 
 
 def _value(call: Call) -> bytes | None:
