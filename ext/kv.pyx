@@ -68,6 +68,8 @@ cdef enum:
     MGET = 0x09
     MSET = 0x0A
     MSETNX = 0x0B
+    EXPIRE = 0x60
+    PEXPIRE = 0x61
     PEXPIRETIME = 0x68
     SETEX = 0x6A
     SWEEP = 0x6B
@@ -429,6 +431,8 @@ cdef class Kv:
             return self.msetnx(walk, first, end, out)
         if op == PEXPIRETIME and self.is_bare(walk, first, end) and end == first + 1:
             return self.pexpiretime(at, out)
+        if op in (EXPIRE, PEXPIRE) and end == first + 1 and self.expire(at, 1000 if op == EXPIRE else 1, out):
+            return 0
         if op == SETEX and end == first + 1 and self.set_until(at, out):
             return 0
         if op == EXEC and self.transact(walk, first, end, out):
@@ -553,6 +557,22 @@ cdef class Kv:
             if self.is_watched():
                 self.touch(key_of(at))
         say(out, b"+OK\r\n", 5)
+        return True
+
+    cdef bint expire(self, Part at, int64_t unit_ms, Buffer *out) except -1:
+        """`expiry._expire` without options, for a time in the future. For any other, do nothing and return False."""
+        cdef Py_ssize_t size = at.payload_bytes - <Py_ssize_t>sizeof(uint32_t)
+        cdef int64_t count = 0
+        if size < 0 or load_u32(<const unsigned char *>at.payload) != size:
+            return False
+        if not parse_i64(at.payload + sizeof(uint32_t), size, &count) or count <= 0 or count >> 40:  # no sum overflows
+            return False
+        cdef bint exists = self.look(at) != NULL
+        if exists:
+            self.expire_at(at, self.now_ms + count * unit_ms)
+            if self.is_watched():
+                self.touch(key_of(at))
+        say_number(out, c":", exists)
         return True
 
     cdef int setnx(self, Part at, Buffer *out) except -1:

@@ -7,6 +7,7 @@ cdef enum:
     EXEC = 0x50
     WATCHER_BYTES = 16
     SIMPLE_MAX = 64
+    EXPIRE_BYTES_MAX = 32  # a number and an option. An error repeats an unknown option, so a long one has a long reply
 
 
 cdef inline uint32_t queued_entries(Part head, Py_ssize_t number) noexcept:
@@ -14,8 +15,11 @@ cdef inline uint32_t queued_entries(Part head, Py_ssize_t number) noexcept:
     return load_u32(<const unsigned char *>head.payload + WATCHER_BYTES + number * sizeof(uint32_t))
 
 
-cdef inline bint is_simple(const Entry *entry) noexcept:
+cdef inline bint is_simple(const Walk *walk, uint32_t i) noexcept:
     """True for a write that draws no random number, charges few steps at most, and has a short reply."""
+    cdef const Entry *entry = &walk.table[i]
+    if entry.op in (EXPIRE, PEXPIRE):
+        return part(walk, i).payload_bytes <= EXPIRE_BYTES_MAX
     if entry.op == SET:
         return not entry.flags & SET_GET
     return entry.op in (SETNX, DEL, INCRBY, APPEND, MSET, HSET, SADD, LPUSH, RPUSH)
@@ -30,7 +34,7 @@ cdef Py_ssize_t simple_commands(const Walk *walk, uint32_t first, uint32_t end) 
     if not 0 < count <= SIMPLE_MAX or size % sizeof(uint32_t) or queued_entries(head, 0):
         return 0
     for number in range(1, count + 1):
-        if at >= end or not queued_entries(head, number) or not is_simple(&walk.table[at]):
+        if at >= end or not queued_entries(head, number) or not is_simple(walk, at):
             return 0
         at += queued_entries(head, number)
     for i in range(first + 1, end):

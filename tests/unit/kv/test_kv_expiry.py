@@ -350,6 +350,18 @@ def test_the_versions_agree_while_clocks_jump(seed: int) -> None:
     assert unanswered > 10
 
 
+@pytest.mark.parametrize("verb", ["expire", "pexpire"])
+@pytest.mark.parametrize("option", ["", "nx", "y" * 40])
+def test_the_versions_agree_on_the_transaction_of_a_rate_limiter(verb: str, option: str) -> None:
+    machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
+    for number in (1, 50, 0, -1, "01", "x", (1 << 40) - 1, 1 << 40, I64_MAX):
+        queued = [command(each.strip()) for each in ("incr k", f"{verb} k {number} {option}", f"{verb} none {number}")]
+        transaction = exec_command(Op.EXEC, Op.WATCH, bytes(16), [], queued)
+        for now_ms in T, T + 1, T + 1_001:
+            answers = [ask(kv, now_ms, transaction, "pexpiretime k") for kv in machines]
+            assert all(answer == answers[0] for answer in answers) and len({kv.digest() for kv in machines}) == 1
+
+
 # ----------------------------------------------------------------------------------------------------------- snapshots
 
 
