@@ -16,7 +16,7 @@ import click
 import trio
 
 from epaxos.bench.harness.options import JSON, OUT
-from epaxos.bench.harness.provenance import provenance, source_words
+from epaxos.bench.harness.provenance import calibration_words, interpreter_words, provenance, source_words
 from epaxos.bench.report import plain
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.plain import Key, Result
@@ -74,7 +74,8 @@ class Experiment:
         result = self.result(outcome, origin)
         if out is not None:
             out.write_text(json.dumps(result, default=str), encoding="utf-8")
-        console.result(result, f"{origin['machine']}, {source_words(origin)}\n{result['table']}")
+        head = f"{origin['machine']}, {source_words(origin)}\n{interpreter_words(origin)}: {calibration_words(origin)}"
+        console.result(result, f"{head}\n{result['table']}")
         raise SystemExit(int(bool(result.get("wrong"))))
 
 

@@ -6,7 +6,7 @@ import html
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import count, groupby
+from itertools import count, groupby, permutations
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +14,7 @@ import click
 
 from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.experiment import check_writable
-from epaxos.bench.harness.provenance import source_words
+from epaxos.bench.harness.provenance import calibration_words, interpreter_words, is_slower, source_words
 from epaxos.bench.report import charts
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.merge import merged
@@ -56,7 +56,7 @@ def complete(path: Path, result: Result) -> Iterator[None]:
 
 
 def differences(results: Sequence[Result]) -> Iterator[str]:
-    """Yield a sentence if the results are of different matrices, and one if they are of different versions."""
+    """Yield a sentence each if the results are of different matrices, versions, interpreters or machine speeds."""
     links = {str((each["sites"], each["rtt_us"])): each["matrix"] for each in results if "rtt_us" in each}
     matrices = [*links.values()]
     matrices += sorted({each["matrix"] for each in results if "matrix" in each} - {*matrices})
@@ -65,6 +65,13 @@ def differences(results: Sequence[Result]) -> Iterator[str]:
     versions = dict.fromkeys(source_words(each["provenance"]).rstrip("+") for each in results)
     if len(versions) > 1:
         yield f"These results are of different versions: {', '.join(versions)}."
+    origins = [each["provenance"] for each in results]
+    if len(interpreters := dict.fromkeys(interpreter_words(each) for each in origins if "python" in each)) > 1:
+        yield f"These results are of different interpreters: {'; '.join(interpreters)}."
+    for one, other in permutations(origins, 2):
+        if is_slower(one, other):
+            yield f"The machines had different speeds: {calibration_words(other)}; {calibration_words(one)}."
+            break
 
 
 def _parts(results: Sequence[Result]) -> list[str | Chart]:
@@ -111,6 +118,8 @@ def provenance_lines(results: Sequence[Result]) -> str:
             result["what"],
             where["machine"],
             where.get("processor", ""),
+            interpreter_words(where),
+            calibration_words(where),
             source_words(where),
             where.get("kernel", ""),
             ", ".join(f"{name} {version}" for name, version in where.get("packages", {}).items()),
@@ -120,7 +129,7 @@ def provenance_lines(results: Sequence[Result]) -> str:
         for where in [result["provenance"]]
     ]
     return "<h2>Origin of the results</h2>" + table(
-        ["part", "machine", "processor", "epaxos", "kernel", "packages", "taken at"], rows
+        ["part", "machine", "processor", "interpreter", "calibration", "epaxos", "kernel", "packages", "taken at"], rows
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import shutil
 import subprocess
 from importlib import util
@@ -57,3 +58,9 @@ def test_a_checkout_names_its_commit_and_whether_a_file_was_changed(
     (repository / "file").write_text("two")
     shutil.rmtree(repository / "bench")
     assert provenance_in(repository)["commit"] == f"{commit}+"
+
+
+def test_a_result_names_the_build_of_its_interpreter_and_has_a_calibration() -> None:
+    said = epaxos.bench.harness.provenance.provenance()
+    assert platform.python_version() in said["interpreter"] and platform.python_build()[1] in said["interpreter"]
+    assert said["calibration"].keys() == {"loop_us", "calls_us", "sync_us"} and said["calibration"]["loop_us"] > 0
