@@ -16,6 +16,7 @@ _ROWS: Final = (
         "large_commands_wait_while_those_in_flight_may_need_the_spare_memory",
         "self._lacks_memory(pass_)",
     ),
+    ("early", "the_gap_grows_with_late_timers_and_ends_with_the_load", "paced_us <= now_us < self.paced_until_us"),
     ("lacks-batch", "one_credit_makes_one_batch", "self._lacks_batch(pass_, kind)"),
     ("needs-time", "a_command_that_needs_the_time_waits_for_it", "self._needs_time(slice_)"),
 )
