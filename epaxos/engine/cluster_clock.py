@@ -79,9 +79,8 @@ class ClusterClock:
         return 0 if is_first else self._received_offsets_us[peer] - known_us
 
     def measured(self, peer: PeerId, rtt_us: int) -> None:
-        """Record a round-trip time to the peer. The shortest recent one shows how long its readings travel."""
+        """Record a round-trip time to the peer. The shortest recent one shows how long its next readings travel."""
         self._rtts_us[peer].append(rtt_us)
-        self._median_us = None
 
     def look(self, now: Now) -> None:
         """Read this replica's own offset, and discard all readings if it has jumped. Each turn begins with this."""
@@ -100,7 +99,7 @@ class ClusterClock:
         """
         if self._median_us is None:
             own_us = now.wall_us - now.mono_us
-            theirs_us = (us + min(self._rtts_us[peer], default=0) // 2 for peer, us in self._offsets_us.items())
+            theirs_us = [us + min(self._rtts_us[peer], default=0) // 2 for peer, us in self._offsets_us.items()]
             offsets_us = sorted((own_us, *theirs_us))
             median_us = offsets_us[len(offsets_us) // 2]
             self._median_us = min(max(own_us, median_us - NOISE_US), median_us + NOISE_US)

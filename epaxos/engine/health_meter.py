@@ -89,7 +89,7 @@ class HealthMeter:
         recovered it. If A's report counted, both would seem to lag, and the change that replaces A would be refused.
         """
         linked = self._peers.linked.intersection(self._peers.lanes)
-        return max([self._applier.commands, *(self.report(peer).executed or 0 for peer in linked)])
+        return max([self._applier.commands, *[self._reports.get(peer, _UNREPORTED).executed or 0 for peer in linked]])
 
     def health(self, now_us: int) -> ReplicaHealth:
         """Return the condition of this replica."""

@@ -29,7 +29,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from epaxos.accel import choose
+from epaxos.accel import choose, quick
 from epaxos.checksum import crc32
 from epaxos.errors import ProtocolError
 from epaxos.messages import MAX_HEADER_BYTES, Message, encode
@@ -41,6 +41,7 @@ _RESIDUE: Final = 0x2144DF1C
 """The CRC-32 of any bytes that end with the CRC-32 of the rest."""
 _PIECE_BYTES_MIN: Final = 1024
 _CONTROL: Final = struct.Struct("<BQ")
+_CONTROL_PREFIX: Final = PREFIX.pack(PREFIX.size - LENGTH_BYTES + _CONTROL.size, 0)
 
 PING: Final = 1
 PONG: Final = 2
@@ -62,6 +63,7 @@ class Frame(NamedTuple):
     raw: bytes
 
 
+@quick
 class Control(NamedTuple):
     """A decoded control frame. A `PONG` repeats the token of the `PING` that it answers."""
 
@@ -80,7 +82,7 @@ def py_encode_frame(message: Message, checksum: bool = False) -> bytes:
 
 def encode_control(kind: int, token: int) -> bytes:
     """Return the bytes of a control frame, without a checksum."""
-    return PREFIX.pack(PREFIX.size - LENGTH_BYTES + _CONTROL.size, 0) + _CONTROL.pack(kind, token)
+    return _CONTROL_PREFIX + _CONTROL.pack(kind, token)
 
 
 def encode_report(report: bytes) -> bytes:
@@ -111,10 +113,11 @@ def unfit(length: int, header_bytes: int, max_bytes: int) -> ProtocolError:
 
 def control(frame: Frame) -> Control:
     """Decode a frame without a header as a control frame. Raises ProtocolError for a wrong size or kind."""
-    if len(frame.raw) != _CONTROL.size:
-        raise ProtocolError(f"a link frame of {len(frame.raw)} bytes, not {_CONTROL.size}")
-    found = Control(*_CONTROL.unpack(frame.raw))
-    if found.kind not in (PING, PONG, REACHED, AGREED, CLOCK, IN_USE, MEMORY_FULL, EPOCH):
+    try:
+        found = Control(*_CONTROL.unpack(frame.raw))
+    except struct.error:
+        raise ProtocolError(f"a link frame of {len(frame.raw)} bytes, not {_CONTROL.size}") from None
+    if not PING <= found.kind <= EPOCH:
         raise ProtocolError(f"link frame of unknown kind {found.kind}")
     return found
 

@@ -21,7 +21,7 @@ class Outbox:
 
     def __init__(self, *, max_bytes: int, delay_us: int = 0) -> None:
         self._max_bytes = max_bytes
-        self._delay_us = delay_us
+        self.delay_us = delay_us
         self._frames: deque[tuple[int, bytes]] = deque()
         """The queued frames, each after the monotonic time in microseconds at which it is due, or 0 without a delay."""
         self._large: dict[tuple[int, bytes], int] = {}
@@ -57,17 +57,18 @@ class Outbox:
 
         `now_us` matters only if the outbox has a delay.
         """
-        if not self._open or (self.queue_bytes + len(frame) > self._max_bytes and not always):
+        size = len(frame)
+        if not self._open or (self.queue_bytes + size > self._max_bytes and not always):
             self.dropped += 1
             return
-        if len(frame) >= LARGE_BYTES and not always:
-            ends = len(frame), frame[:256] + frame[-8:]  # the header, the name of the batch, and the checksum
+        if size >= LARGE_BYTES and not always:
+            ends = size, frame[:256] + frame[-8:]  # the header, the name of the batch, and the checksum
             if ends in self._large:
                 return
             self._large[ends] = self.queued + 1
-        self._frames.append((now_us + self._delay_us if self._delay_us else 0, frame))
+        self._frames.append((self.delay_us and now_us + self.delay_us, frame))
         self.queued += 1
-        self.queue_bytes += len(frame)
+        self.queue_bytes += size
         self._wake()
 
     def arrived(self, frames: int) -> None:
@@ -77,16 +78,13 @@ class Outbox:
     def take(self, now_us: int, max_bytes: int) -> bytes:
         """Remove and join the frames that are due, up to `max_bytes`. A larger frame is returned alone."""
         due: list[bytes] = []
-        size = 0
-        while self._frames and self._frames[0][0] <= now_us:
-            if due and size + len(self._frames[0][1]) > max_bytes:  # joining would copy a large frame
-                break
-            frame = self._frames.popleft()[1]
-            due.append(frame)
+        frames, size = self._frames, 0
+        while frames and frames[0][0] <= now_us and not (due and size + len(frames[0][1]) > max_bytes):
+            due.append(frame := frames.popleft()[1])
             size += len(frame)
         self.queue_bytes -= size
         self.taken_bytes += size
-        return due[0] if len(due) == 1 else b"".join(due)
+        return b"".join(due)  # a single frame is not copied
 
     @property
     def taken(self) -> int:

@@ -9,7 +9,6 @@ import trio
 
 from epaxos.observe.histogram import Histogram
 from epaxos.observe.metrics import Metrics, fast_share
-from epaxos.runtime.clock import next_tick
 
 RECENT_S: Final = 5
 
@@ -27,15 +26,10 @@ class Recent:
         self._metrics = metrics
         self._resets = metrics.resets
         self._samples: deque[_Sample] = deque(maxlen=RECENT_S + 1)
-        self._sample()
+        self.sample()
 
-    async def run(self) -> None:
-        """Sample until cancelled."""
-        while True:
-            await next_tick(1)
-            self._sample()
-
-    def _sample(self) -> None:
+    def sample(self) -> None:
+        """Keep the present totals. The driver calls this once a second."""
         metrics = self._metrics
         if self._resets != metrics.resets:
             self._resets = metrics.resets

@@ -46,10 +46,10 @@ def sizes() -> Sizes:
     """Return the current memory sizes of this process. It takes a few microseconds. Raises OSError."""
     fd = os.open("/proc/self/statm", os.O_RDONLY)
     try:
-        mapped, resident, shared, _, _, data, _ = (int(pages) * mmap.PAGESIZE for pages in os.read(fd, 256).split())
+        mapped, resident, shared, _, _, data, _ = map(int, os.read(fd, 256).split())
     finally:
         os.close(fd)
-    return Sizes(resident - shared, data, mapped)
+    return Sizes((resident - shared) * mmap.PAGESIZE, data * mmap.PAGESIZE, mapped * mmap.PAGESIZE)
 
 
 def allowed(now: Sizes) -> tuple[int, str]:

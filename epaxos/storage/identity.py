@@ -126,6 +126,8 @@ class PeerRecord:
 
     def later(self, *, reached: int = 0, agreed: int = FIRST_VERSION) -> PeerRecord:
         """Return this record, advanced to the given values. Neither value ever decreases."""
+        if reached <= self.reached and agreed <= self.agreed:
+            return self
         return replace(self, reached=max(self.reached, reached), agreed=max(self.agreed, agreed))
 
 
