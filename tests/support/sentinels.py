@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -11,6 +11,7 @@ import trio
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster
 from epaxos.bench.harness.wan import open_wan
 from epaxos.config.writing import replica_tables, rewritten
+from epaxos.errors import EpaxosError
 from tests.conftest import WITHIN_S
 from tests.support.processes import GRYFF5, NAMES
 
@@ -29,11 +30,16 @@ class SentinelCluster(LocalCluster):
 
 @asynccontextmanager
 async def one_cut_off(folder: Path) -> AsyncIterator[list[str]]:
-    """Yield the URLs of IR, CA and VA. IR has lost its links, and has closed the connections of its clients."""
+    """Yield the URLs of IR, CA and VA. IR has lost its links, and can only guess which replicas serve."""
 
     async def is_home(site: str) -> bool:
         _, port = await cluster.ask("IR", "SENTINEL", "get-master-addr-by-name", site)
         return int(port) == cluster.port(site)
+
+    async def knows_nothing() -> bool:
+        with suppress(EpaxosError, OSError, trio.BrokenResourceError):  # it closes its connections once
+            return bool(await cluster.ask("IR", "SENTINEL", "masters") == [])
+        return False
 
     async with open_wan(GRYFF5, mbit_per_s=100) as wan:
         cluster = SentinelCluster(ClusterSpec(names=NAMES, directory=folder, wan=wan))
@@ -44,10 +50,10 @@ async def one_cut_off(folder: Path) -> AsyncIterator[list[str]]:
                 for site in NAMES:  # each has stood in for those that became ready after it
                     while not await is_home(site):  # noqa: ASYNC110
                         await trio.sleep(0.2)
-                async with await cluster.connect("IR") as idle:
-                    for link in wan.links_of("IR"):
-                        link.cut()
-                    await idle.receive_some()
+                for link in wan.links_of("IR"):
+                    link.cut()
+                while not await knows_nothing():  # noqa: ASYNC110
+                    await trio.sleep(0.2)
             yield [f"redis://127.0.0.1:{cluster.port(name)}" for name in ("IR", "CA", "VA")]
             cluster.check()
         finally:
