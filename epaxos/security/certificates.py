@@ -109,8 +109,8 @@ def _path_for_peers(
         caller = _shake_hands(calling, answering)
     except ssl.SSLError as error:
         raise ConfigError(
-            f"{pair[0]}: {cause(error)}. With TLS between peers, a replica needs a current certificate for serverAuth "
-            f"and clientAuth, from a CA in {tls.ca_path}: see `epaxos certs --help`"
+            f"{pair[0]}: {cause(error)}. A replica needs a current certificate for serverAuth and clientAuth, from a "
+            f"CA in {tls.ca_path}, unless `tls.peers` is off: see `epaxos certs --help`"
         ) from None
     if name not in (named := members_in(caller.certificate(), cluster)):
         whose = f"that of {', '.join(named)}" if named else f"that of no replica of {cluster}"
@@ -131,7 +131,7 @@ def _path_for_clients(ca: Path | None, pair: tuple[Path, Path]) -> list[Certific
     try:
         caller = _shake_hands(calling, _context(None, pair, is_server=True))
     except ssl.SSLError as error:
-        raise ConfigError(f"{pair[0]}: {cause(error)}. Clients need a current certificate for serverAuth") from None
+        raise ConfigError(f"{pair[0]}: {cause(error)}. A replica needs a current certificate for serverAuth") from None
     return _lasting_path(caller, calling, pair)
 
 
