@@ -27,8 +27,8 @@ _HEAD: Final = """\
 Each package runs unchanged, with the address of a replica in place of that of a Redis server. Each program uses two
 replicas at different sites. All of them run against three replicas in the release check.
 
-| package | version | what its program does | result |
-|---|---|---|---|
+| package, with a link to its program | use | result |
+|---|---|---|
 """
 
 _TAIL: Final = """
@@ -52,7 +52,6 @@ class Program(NamedTuple):
 
     path: Path
     package: str
-    does: str
     version: str
     environment: str
     """The name of the file of requirements that has the package, or `NODE`, or `RUBY`."""
@@ -64,8 +63,8 @@ def programs() -> list[Program]:
     found = []
     for path in sorted(_HERE.glob("programs/*.*")):
         about = path.read_text(encoding="utf-8").partition("\n")[0].strip('"/# ')
-        package, _, does = about.partition(": ")
-        found.append(Program(path, package, does.rstrip("."), *pinned[package]))
+        package = about.partition(": ")[0]
+        found.append(Program(path, package, *pinned[package]))
     return found
 
 
@@ -83,8 +82,8 @@ def _pinned() -> dict[str, tuple[str, str]]:
 def page(results: Mapping[str, str]) -> str:
     """Return the page for these results, by the names of the packages."""
     rows = (
-        f"| {each.package} | {each.version} | [{each.does}](../../{each.path.relative_to(_ROOT)}) "
-        f"| {results.get(each.package, 'not run')} |\n"
+        f"| [{each.package}](../../{each.path.relative_to(_ROOT)}) {each.version} "
+        f"| {each.path.name.partition('_')[0]} | {results.get(each.package, 'not run')} |\n"
         for each in programs()
     )
     return "".join((_HEAD, *rows, _TAIL))
@@ -93,4 +92,4 @@ def page(results: Mapping[str, str]) -> str:
 def results(text: str) -> dict[str, str]:
     """Return the results that a page shows, by the names of the packages."""
     rows = (line.strip("| ").split(" | ") for line in text.removeprefix(_HEAD).removesuffix(_TAIL).splitlines())
-    return {row[0]: row[-1] for row in rows}
+    return {row[0][1:].partition("]")[0]: row[-1] for row in rows}
