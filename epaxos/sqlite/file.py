@@ -126,9 +126,9 @@ class File:
         """Raise Refused if the transaction could not commit now."""
         try:
             self.db.execute("COMMIT")
-        except sqlite3.IntegrityError as error:
-            raise Refused(str(error)) from None
-        except sqlite3.OperationalError as error:
+        except sqlite3.DatabaseError as error:
+            if isinstance(error, sqlite3.IntegrityError) or error.sqlite_errorcode == sqlite3.SQLITE_CORRUPT_VTAB:
+                raise Refused(str(error)) from None
             if error.sqlite_errorcode == sqlite3.SQLITE_BUSY and self.db.in_transaction:
                 return
             raise

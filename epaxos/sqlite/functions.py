@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import sqlite3
 import time
 from collections.abc import Callable
@@ -17,6 +18,11 @@ _NOW_AT: Final = {
 }
 """The functions of time, each with the places at which it takes 'now'."""
 _KEYWORDS: Final = {"current_timestamp": "datetime", "current_date": "date", "current_time": "time"}
+_LOCAL: Final = re.compile(
+    r"total_changes|load_extension|fts3_tokenizer|rtree(check|depth|node)|fts5_source_id"
+    r"|sqlite_(version|source_id|compileoption_.*)"
+)
+"""The functions whose results differ between replicas. An authorizer would not see them in a default."""
 
 
 class Functions:
@@ -38,8 +44,11 @@ class Functions:
         db.create_function("randomblob", 1, lambda size: self._draw(self._value("max(1, CAST(? AS INT))", size or 0)))
         for keyword, name in _KEYWORDS.items():
             db.create_function(keyword, 0, partial(self._keyword, name))
-        for name in _NOW_AT.keys() & {name for (name,) in self._plain.execute("SELECT name FROM pragma_function_list")}:
-            db.create_function(name, -1, partial(self._time, name), deterministic=True)
+        for name, count in self._plain.execute("SELECT DISTINCT name, max(narg, -1) FROM pragma_function_list"):
+            if name in _NOW_AT:
+                db.create_function(name, count, partial(self._time, name), deterministic=True)
+            elif _LOCAL.fullmatch(name):
+                db.create_function(name, count, partial(self._local, name))
 
     def begin(self, time_ms: int, seed: bytes) -> None:
         """Take the values of the next command."""
@@ -54,6 +63,9 @@ class Functions:
             self._refuse(f"randomblob gives at most {RANDOM_BYTES_MAX} bytes")
         self.draws += 1
         return hashlib.shake_128(self.seed + self.draws.to_bytes(8)).digest(size)
+
+    def _local(self, name: str, *_: object) -> NoReturn:
+        self._refuse(f"{name}() differs between replicas")
 
     def _now(self) -> str:
         self.has_told_time = True

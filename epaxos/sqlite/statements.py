@@ -42,11 +42,6 @@ _LOCAL_TABLE: Final = re.compile(
     rf"({OWN_TABLE}|dbstat|sqlite_(stmt|dbpage)|pragma_(?!table_x?info|index_|foreign_key_list).*)",
     re.IGNORECASE,
 )
-_LOCAL_FUNCTION: Final = re.compile(
-    r"total_changes|load_extension|fts3_tokenizer|fts5_source_id|rtree(check|depth|node)|sqlite_.*", re.IGNORECASE
-)
-_OF_ALTER: Final = re.compile(r"sqlite_(rename|drop|add|find|fail).*")
-"""The functions by which SQLite carries out ALTER TABLE."""
 _WRITES: Final = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
 _OF_COLUMNS: Final = (sqlite3.SQLITE_READ, sqlite3.SQLITE_UPDATE)
 _RESULTS: Final = {
@@ -55,6 +50,7 @@ _RESULTS: Final = {
 }
 """The errors that every replica has alike."""
 _IN_A_FUNCTION: Final = "user-defined function raised exception"
+_DENIED_FUNCTION: Final = "not authorized to use function"
 _IN_ANY_VERSION: Final = re.compile(r"already exists$|^duplicate column name")
 
 
@@ -186,27 +182,29 @@ class Statements:
 
     def _check_rowids(self) -> None:
         schema = self._schema
-        tables = schema.tables.keys() if self._word in ("create", "alter") else self._written & schema.tables.keys()
-        for table in sorted(tables - schema.inner):
-            if self._word in _DEFINING and "_rowid_" not in schema.tables[table].sql.lower():
-                continue
-            if why := schema.rowid_fault(table):
-                self._end_with(Refused(why))
+        if self._word in _DEFINING:  # only such a column can hide the rowid
+            tables = {name for name, table in schema.tables.items() if "_rowid_" in table.sql.lower()}
+        else:
+            tables = self._written & schema.tables.keys()
+        for why in filter(None, map(schema.rowid_fault, sorted(tables - schema.inner))):
+            self._end_with(Refused(why))
 
     # -- one statement
 
     def _run(self, sql: str, arguments: Arguments, *, has_rows: bool = True) -> Rows:
-        """Python reports any exception in a function alike: that of a signal's handler, and text that is no UTF-8. Only
-        the second comes at every replica, and it also comes at a second attempt."""
+        """Run a statement, or raise as `_fail`."""
         draws = self.functions.draws
-        for is_last in (False, True):
+        try:
             try:
                 return self._watch(sql, arguments, has_rows)
-            except (sqlite3.Error, ValueError) as error:
-                if is_last or self._why or str(error) != _IN_A_FUNCTION or not self._db.in_transaction:
-                    self._fail(error)
-                self.functions.draws = draws
-        raise AssertionError
+            except sqlite3.OperationalError as error:
+                if self._why or str(error) != _IN_A_FUNCTION or not self._db.in_transaction:
+                    raise
+            # That was text that is no UTF-8, which comes again, or a signal's exception, which only this replica had.
+            self.functions.draws = draws
+            return self._watch(sql, arguments, has_rows)
+        except (sqlite3.Error, ValueError) as error:
+            self._fail(error)
 
     def _watch(self, sql: str, arguments: Arguments, has_rows: bool) -> Rows:
         self._why, self._dropped, self._written, self._watched = "", "", set(), self._schema
@@ -228,6 +226,7 @@ class Statements:
         """Raise Refused if every replica has this error, and MachineError otherwise."""
         text, head = self._why or str(error), self._head
         full_code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_RANGE)  # without one, Python has refused a value
+        # A wrong 'delete' command of FTS5 is reported as corruption, at every replica.
         code = sqlite3.SQLITE_CONSTRAINT if full_code == sqlite3.SQLITE_CORRUPT_VTAB else full_code & 0xFF
         if code == sqlite3.SQLITE_INTERRUPT:
             self._end_with(MachineError(f"the query was interrupted after {QUERY_MAX_S:g} s: add an index, or a LIMIT"))
@@ -237,8 +236,8 @@ class Statements:
             with suppress(sqlite3.Error):
                 if self._db.execute("SELECT last_insert_rowid()").fetchone()[0] >= ROWID_MAX:
                     self._end_with(Refused("a rowid is too near to the largest"))
-        is_unasked = not self._why and (code == sqlite3.SQLITE_AUTH or text.startswith("not authorized to use"))
-        if code not in _RESULTS or (is_unasked and code != sqlite3.SQLITE_CONSTRAINT):
+        is_denied = code == sqlite3.SQLITE_AUTH or (code == sqlite3.SQLITE_ERROR and text.startswith(_DENIED_FUNCTION))
+        if code not in _RESULTS or (is_denied and not self._why):  # an exception in the authorizer denies too
             self._end_with(MachineError(f"SQLite has failed: {error}"))
         is_newer = (head.major, head.minor) > sqlite3.sqlite_version_info[:2]
         if is_newer and code == sqlite3.SQLITE_ERROR and not self._why and not _IN_ANY_VERSION.search(text):
@@ -285,9 +284,10 @@ class Statements:
         return sqlite3.SQLITE_IGNORE if is_page and action == sqlite3.SQLITE_READ else sqlite3.SQLITE_OK
 
     def _why_denied(self, action: int, first: str, second: str, db: str | None) -> str:
-        if action == sqlite3.SQLITE_FUNCTION:
-            is_local = _LOCAL_FUNCTION.fullmatch(second) and not _OF_ALTER.fullmatch(second)
-            return f"{second}() differs between replicas" if is_local else ""
+        if action == sqlite3.SQLITE_FUNCTION:  # `Functions` replaces the others, but SQLite compiles this one itself
+            return f"{second}() differs between replicas" if second.lower() == "sqlite_offset" else ""
+        if self._word == "alter" and first == "pragma_quick_check":  # SQLite checks a new column with it
+            return ""
         if db == LATCH or _LOCAL_TABLE.fullmatch(first):
             return f"{first} is not replicated"
         if action == sqlite3.SQLITE_INSERT and db == "temp":

@@ -64,6 +64,8 @@ CHANCE = [
     "UPDATE stamped SET dice = random() WHERE at <= strftime('%Y-%m-%d %H:%M:%f', 'now') AND random() > 0 RETURNING *",
 ]
 """Plain SQLite has other results for these."""
+NO_SAMPLES = "DROP TABLE IF EXISTS sqlite_stat4"
+"""Only some builds use that table, so replicas leave it out."""
 NEW_USER = """
 INSERT INTO auth_user (password, is_superuser, username, first_name, last_name, email, is_staff, is_active, date_joined)
 VALUES ('', 0, ?, '', '', '', 0, 1, '2024') RETURNING id
@@ -78,6 +80,11 @@ def statement(rng):
         f"CREATE VIRTUAL TABLE {table} USING fts5 (a)",
         f"DROP TABLE {table}",
         f"ALTER TABLE {table} ADD c{n} DEFAULT {n}.5",
+        f"ALTER TABLE {table} ADD c{n} CHECK (length(a) < {n})",
+        f"ALTER TABLE {table} ADD c{n} AS (upper(a)) NOT NULL",
+        f"ALTER TABLE {table} RENAME c{n} TO c{n // 2}",
+        f"CREATE TABLE {table} (id INT PRIMARY KEY DEFAULT {n}, a ANY) STRICT",
+        f"CREATE TABLE {table} AS SELECT value a FROM json_each('[1, 2.5, null]')",
         f"ALTER TABLE {table} DROP c{n}",
         f"ALTER TABLE {table} RENAME TO t{n % 2}",
         f"CREATE INDEX i{n} ON {table} (a)",
@@ -243,7 +250,7 @@ def test_machines_agree_with_plain_sqlite(seed, of_django, tmp_path):
     first, is_founded = shutil.copy(of_django, tmp_path / "old.db"), seed % 2
     if is_founded:  # VACUUM moves each virtual table behind its inner tables
         with closing(sqlite3.connect(first)) as old:
-            old.executescript(";".join([SCHEMA, "INSERT INTO notes VALUES ('ant')", "ANALYZE", "VACUUM"]))
+            old.executescript(";".join([SCHEMA, "INSERT INTO notes VALUES ('ant')", "ANALYZE", NO_SAMPLES, "VACUUM"]))
     with closing(History(seed, tmp_path, first)) as history:
         history.everywhere([(sql, []) for sql in SCHEMA.split(";;")])
         for _ in range(200):

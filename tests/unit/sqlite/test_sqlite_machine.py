@@ -157,6 +157,7 @@ REFUSED = {
     "CREATE VIRTUAL TABLE u USING dbstat": "one of fts5",
     "SELECT total_changes()": "differs between replicas",
     "SELECT sqlite_version()": "differs between replicas",
+    "INSERT INTO counted DEFAULT VALUES": "differs between replicas",
     "SELECT datetime('2024-01-01', 'localtime')": "time zone",
     "SELECT randomblob(1e9)": "at most",
     "SELECT zeroblob(1e8)": "too big",
@@ -182,7 +183,7 @@ def test_a_refused_command_says_why_and_changes_nothing(new):
         *("CREATE TABLE child (t REFERENCES t ON DELETE CASCADE)", "CREATE VIRTUAL TABLE notes USING fts5 (a)"),
         *("CREATE VIRTUAL TABLE words USING fts5 (a, content = t)", "CREATE VIEW peek AS SELECT * FROM notes_data"),
     )
-    write(machine, "INSERT INTO t VALUES (1)")
+    write(machine, "INSERT INTO t VALUES (1)", "CREATE TABLE counted (a DEFAULT (total_changes()))")
     before = read(machine.frozen_view())[0]
     for sql, why in REFUSED.items():
         with pytest.raises(epaxos.Refused, match=why):
