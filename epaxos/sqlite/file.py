@@ -181,8 +181,8 @@ def _create(path: Path) -> None:
 
 
 def _connect(path: Path) -> sqlite3.Connection:
-    """No statement is cached, since only preparing one shows it to the authorizer."""
-    return sqlite3.connect(path, isolation_level=None, timeout=0, cached_statements=0, check_same_thread=False)
+    """The cache is for the machine's own statements. A larger one would only keep more of the program's in memory."""
+    return sqlite3.connect(path, isolation_level=None, timeout=0, cached_statements=16, check_same_thread=False)
 
 
 def _set_position(db: sqlite3.Connection, position: bytes) -> None:

@@ -10,6 +10,7 @@ import re
 import sqlite3
 from contextlib import closing, suppress
 from functools import cached_property
+from itertools import count
 from time import monotonic
 from typing import Final, NoReturn
 
@@ -73,6 +74,7 @@ class Statements:
         """The reason for which the authorizer or a function has failed the statement."""
         self._written: set[str] = set()
         self._dropped = ""
+        self._numbers = count()
         db.set_authorizer(self._authorize)
 
     @cached_property
@@ -209,7 +211,8 @@ class Statements:
     def _watch(self, sql: str, arguments: Arguments, has_rows: bool) -> Rows:
         self._why, self._dropped, self._written, self._watched = "", "", set(), self._schema
         try:
-            with closing(self._db.execute(sql, arguments)) as cursor:
+            # The number keeps it out of the cache: only preparing a statement shows it to the authorizer.
+            with closing(self._db.execute(f"/*{next(self._numbers)}*/{sql}", arguments)) as cursor:
                 rows = Rows()
                 for row in cursor if has_rows else ():
                     rows.append(row)
