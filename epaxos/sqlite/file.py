@@ -18,6 +18,7 @@ from typing import Final
 from epaxos.errors import ConfigError, MachineError, Refused
 from epaxos.sqlite.schema import OWN_TABLE
 from epaxos.sqlite.snapshots import fill
+from epaxos.sqlite.wal import Wal
 
 LATCH: Final = f"{OWN_TABLE}_latch"
 OLDEST: Final = (3, 37)
@@ -73,6 +74,8 @@ class File:
             for limit, value in _LIMITS.items():
                 db.setlimit(limit, value)
             self._test_latch()
+            self.wal = Wal(db, path)
+            stack.callback(self.wal.settle)
             self.close = stack.pop_all().close
 
     def _check_owner(self, path: Path) -> bool:
@@ -140,6 +143,7 @@ class File:
         _set_position(self.db, position)
         self._latch.rollback()
         self.db.execute("COMMIT")
+        self.wal.committed()
 
     def roll_back(self) -> None:
         """Undo all since the last commit."""
@@ -158,6 +162,7 @@ class File:
     def load(self, chunks: Iterable[bytes], position: bytes = _LOADED) -> None:
         """Fill a new file, and copy it over this one in one transaction. So other readers keep their connections."""
         self.roll_back()
+        self.wal.settle()
         try:
             _create(self._new)
             with closing(_connect(self._new)) as new:

@@ -27,7 +27,7 @@ from epaxos.runtime.long_calls import CALLS
 from epaxos.sqlite.caller import serving
 from epaxos.sqlite.commands import HEAD_BYTES, KEY, QUERY, REFUSAL, TRIAL, WRITE, Head, Rows, parse
 from epaxos.sqlite.file import File
-from epaxos.sqlite.snapshots import committed_view, copied_view, foreign_view
+from epaxos.sqlite.snapshots import copied_view, foreign_view
 from epaxos.sqlite.statements import Statements
 
 KEPT_BYTES_MAX: Final = 16 << 20
@@ -55,7 +55,6 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         self._timed_reads = 0
         self._failure = ""
         """Why the database lacks writes that have run, if it does."""
-        self._close_view: Callable[[], object] = lambda: None
 
     def run(self, execute: Callable[..., Rows], command: Any) -> Any:
         """Override this for logic within a transaction. The handle's `run(command)` calls it, and gets its result.
@@ -112,7 +111,6 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         self._forget_writes()
 
     def close(self) -> None:
-        self._close_view()
         self._closing.close()
         self._failure = "it is closed"
 
@@ -233,18 +231,11 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
 
     def frozen_view(self) -> Iterable[bytes]:
         self._check_whole()
-        self._close_view()  # only the newest view is read, and an old reader would let the WAL grow
         if self._path is not None and "_file" not in vars(self):  # for `save_state`
-            view = foreign_view(self._path)
-        elif self._kept:
-            view = copied_view(self._file.db, self._file.path.parent)
-        else:
-            view = committed_view(self._file.path)
-        self._close_view = view.close
-        return view
+            return foreign_view(self._path)
+        return copied_view(self._file.db, self._file.path.parent) if self._kept else self._file.wal.view()
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        self._close_view()
         self._forget_writes()
         self._statements.forget_schema()
         self._file.load(chunks)

@@ -4,6 +4,7 @@ import datetime
 import enum
 import sqlite3
 import stat
+import threading
 from contextlib import ExitStack, closing, suppress
 
 import cbor2
@@ -12,6 +13,7 @@ import pytest
 import epaxos
 from epaxos.sqlite import machine as module, statements
 from epaxos.sqlite.commands import TRIAL, call_of, run_call_of
+from epaxos.sqlite.wal import Wal
 from tests.support.sql import TIME_MS, command, query, read, write
 
 LARGEST = 2**63 - 1
@@ -103,6 +105,23 @@ def test_a_view_is_of_its_moment_and_its_digest_of_its_rows(new):
     write(machine, "INSERT INTO t VALUES (1)")
     machine.commit(b"2")
     assert read(view)[0] == before != read(machine.frozen_view())[0]
+
+
+def test_no_commit_moves_the_pages_that_a_view_has_held_back(new, monkeypatch):
+    def commit(size):
+        write(machine, ("INSERT INTO t VALUES (zeroblob(?))", [size]))
+        machine.commit(b"2")
+        return machine._path.stat().st_size
+
+    machine, may_move, move = new("CREATE TABLE t (a)"), threading.Event(), Wal._move
+    monkeypatch.setattr(Wal, "_move", lambda wal: may_move.wait(60) and move(wal))
+    view = machine.frozen_view()
+    commit(5_000_000)
+    read(view)
+    assert commit(1) < 1_000_000
+    may_move.set()
+    machine._file.wal._mover.join()
+    assert 5_000_000 < commit(1) < 10_000_000 < commit(5_000_000), "from then on, commits move them again"
 
 
 def test_a_load_without_its_commit_is_given_up(new):
