@@ -162,9 +162,9 @@ class SyncReplica:
         """As `Replica.settle`."""
         return self._run(self._replica.settle)
 
-    def backup(self, path: str | Path) -> dict[str, Any]:
+    def backup(self, path: str | Path, *, from_memory: bool = False) -> dict[str, Any]:
         """As `Replica.backup`."""
-        return self._run(self._replica.backup, path)
+        return self._run(partial(self._replica.backup, from_memory=from_memory), path)
 
     def reset_stats(self) -> None:
         """As `Replica.reset_stats`."""

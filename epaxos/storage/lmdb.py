@@ -243,7 +243,7 @@ class Table:
         size_bytes = 0
         try:
             with self._mapping, self._env.begin() as transaction, transaction.cursor() as cursor:
-                check_beside(self._beside(cursor, first))
+                check_beside(self._beside(transaction.cursor(), first), first)
                 for key in cursor.iternext(values=False) if cursor.set_range(first) else ():
                     framed = self._value(cursor)
                     if key >= last:
@@ -258,7 +258,10 @@ class Table:
         return records, False
 
     def _beside(self, cursor: lmdb.Cursor, key: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the stored records on both sides of the place at which a search for `key` ends."""
+        """Yield the stored records on both sides of the place at which a search for `key` ends.
+
+        The cursor must be new, as that of the search is. One that has a position takes shortcuts.
+        """
         if is_before_end := cursor.set_range(key):
             yield bytes(cursor.key()), self._value(cursor)
         if cursor.prev() if is_before_end else cursor.last():

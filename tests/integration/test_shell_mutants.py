@@ -139,6 +139,30 @@ MUTANTS = {
         "len(names) == 1 and",
         "False and",
     ),
+    "a-view-is-kept-for-ever": (
+        "memory_backup abandoned",
+        "engine.core",
+        "self._backups.end_from_memory()",
+        "self._backups.wake_us = NEVER",
+    ),
+    "an-old-view-is-read": (
+        "memory_backup second_view",
+        "engine.snapshot.checkpoints",
+        'self.end_memory_copy("a checkpoint has overtaken the backup: take it again")',
+        "pass",
+    ),
+    "read-before-the-commit": (
+        "memory_backup database_commits",
+        "engine.snapshot.memory_copy",
+        "self._cutting is None or self._applier.unviewed is None",
+        "True",
+    ),
+    "a-pause-ends-the-quorum": (
+        "memory_backup health_names and paxos",
+        "observe.health",
+        ' and not each.get("damage")}',
+        "}",
+    ),
     "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),
     "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recover", "if ends:", "if False:"),
     "an-old-copy-has-only-reserved": (
@@ -161,7 +185,7 @@ MUTANTS = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_mutant_dies(name: str, tmp_path: Path) -> None:
     test, module, right, wrong = MUTANTS[name]
-    file, words = test.split()
+    file, words = test.split(maxsplit=1)
     chosen = [Path(__file__).with_name(f"test_{file}.py"), "-k", words, f"--basetemp={tmp_path}"]
     line = [sys.executable, "-c", RUN, process.__file__, json.dumps([f"epaxos.{module}", right, wrong]), *chosen]
     done = subprocess.run(line, capture_output=True, text=True, timeout=WITHIN_S, check=False)

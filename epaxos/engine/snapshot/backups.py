@@ -4,6 +4,8 @@
 command that conflicts with every other, so all writes that were acknowledged before it was submitted execute before it.
 A *pin* keeps a snapshot and the log after it from being deleted. The choice and the pin happen in the step in which the
 Barrier executes. If a compaction came between them, the backup would name records that are gone.
+
+A backup from memory reads no record (`memory_copy.py`). It holds a view of the machine in place of pins.
 """
 
 from __future__ import annotations
@@ -12,15 +14,20 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from epaxos.engine.alarms import Sleeper
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.checks import Comparison
-from epaxos.engine.snapshot.store import SnapshotManifest, no_state
+from epaxos.engine.snapshot.memory_copy import MemoryCopy, unsaved
+from epaxos.engine.snapshot.pins import PIN_US
+from epaxos.engine.snapshot.store import Cutting, SnapshotManifest, no_state
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.errors import Rejected, Unknown
-from epaxos.ids import PeerId
+from epaxos.ids import Frontier, PeerId
+from epaxos.messages import MAX_PART_BYTES
 from epaxos.protocols.interface import NEVER
 
 
@@ -74,6 +81,16 @@ class BeginStaleBackup:
 
 
 @dataclass(frozen=True, slots=True)
+class BeginMemoryBackup:
+    """An input: freeze the state in memory. `Pin` renews that, and `Unpin` ends it, as for any backup of `owner`."""
+
+    owner: PeerId
+    frozen: Callable[[MemoryCopy, BackupRange], None]
+    refused: Callable[[str], None]
+    """Called with the reason, in place of `frozen`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Pin:
     """An input: renew the pins of a backup, on the snapshot of this checkpoint and on the log after it."""
 
@@ -88,7 +105,7 @@ class Unpin:
     owner: PeerId
 
 
-class Backups:
+class Backups(Sleeper):
     """Handles the inputs that pin and unpin. `now_us` returns the monotonic time of the present turn."""
 
     def __init__(
@@ -98,6 +115,8 @@ class Backups:
         self._applier = applier
         self._checkpoints = checkpoints
         self._now_us = now_us
+        self._memory_owner: PeerId | None = None
+        """The owner of the backup from memory, which ends at `wake_us` unless it is renewed."""
 
     def barrier(self, begin: BeginBackup) -> Submit:
         """Return the submission to queue for a backup."""
@@ -112,13 +131,46 @@ class Backups:
         self.pin(Pin(item.owner, content.checkpoint))
         item.pinned(content)
 
+    def begin_from_memory(self, item: BeginMemoryBackup) -> None:
+        """Freeze the state as it is. It has only commands that have executed, and so are decided."""
+        checkpoints, applier = self._checkpoints, self._applier
+        if not checkpoints.has_state:
+            item.refused(str(no_state()))
+            return
+        if checkpoints.snapshots.is_writing:
+            item.refused("it is writing a snapshot, and a machine has one view at a time: take the backup again soon")
+            return
+        self.end_from_memory("another backup from memory has begun at this replica")
+        try:
+            frozen = applier.freeze()
+        except Exception as error:  # noqa: BLE001  # from the code of the user: this may be the last replica that runs
+            item.refused(unsaved(error))
+            return
+        position = CheckpointPosition(checkpoints.number + 1, 0, 0, 0, 0, applier.newest_ms)
+        manifest = SnapshotManifest(0, 0, 0, applier.commands, Frontier((0,), frozenset()), [position])
+        cutting = Cutting(frozen, manifest, checkpoints.version_of(frozen), MAX_PART_BYTES)
+        checkpoints.memory_copy = MemoryCopy(applier, cutting)
+        self._memory_owner, self.wake_us = item.owner, self._now_us() + PIN_US
+        is_disputed = checkpoints.agreement.copies.is_disputed()
+        item.frozen(checkpoints.memory_copy, self._choose()._replace(is_disputed=is_disputed))
+
+    def end_from_memory(self, why: str = "its client was silent for a minute: take the backup again") -> None:
+        """End the backup from memory, if there is one. Call it at `wake_us`: the view costs memory with each write."""
+        self._checkpoints.end_memory_copy(why)
+        self._memory_owner, self.wake_us = None, NEVER
+
     def pin(self, item: Pin) -> None:
         """Begin or renew the pins of a backup. They expire otherwise, so a dead backup cannot hold back compaction."""
+        if item.owner == self._memory_owner:
+            self.wake_us = self._now_us() + PIN_US
+            return
         self._checkpoints.retention.snapshot_pins.hold(item.owner, item.checkpoint, self._now_us())
         self._checkpoints.retention.log_pins.hold(item.owner, item.checkpoint, self._now_us())
 
     def unpin(self, item: Unpin) -> None:
         """End the pins of a backup."""
+        if item.owner == self._memory_owner:
+            self.end_from_memory()
         self._checkpoints.retention.snapshot_pins.release(item.owner, NEVER)
         self._checkpoints.retention.log_pins.release(item.owner, NEVER)
 

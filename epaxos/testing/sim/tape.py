@@ -12,7 +12,7 @@ from typing import assert_never
 
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.health import PeerHealth
-from epaxos.engine.snapshot.backups import BeginStaleBackup, MeasureAge, Pin, Unpin
+from epaxos.engine.snapshot.backups import BeginMemoryBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -152,7 +152,14 @@ class Tape:
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case (
-                MemoryFull() | UnthrottleSnapshot() | BeginStaleBackup() | MeasureAge() | Pin() | Unpin() | SaveRecord()
+                MemoryFull()
+                | UnthrottleSnapshot()
+                | BeginStaleBackup()
+                | BeginMemoryBackup()
+                | MeasureAge()
+                | Pin()
+                | Unpin()
+                | SaveRecord()
             ):
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
             case _:

@@ -56,6 +56,17 @@ def test_a_scrub_beside_commits_finds_nothing(store):
         assert scrubbed(store, write) == ([], "")
 
 
+def test_a_scrub_does_not_chase_a_log_that_grows_faster_than_it_reads(store):
+    numbers = iter(range(1, 30))
+
+    def append():
+        number = next(numbers)
+        store.write(WriteBatch(((b"log %04d" % number, bytes(40_000)),), (), number))
+        store.acknowledge()
+
+    assert scrubbed(store, append) == ([], "")
+
+
 def test_each_damaged_value_is_named_once(store, tmp_path):
     file, keys = tmp_path / "data.mdb", [b"key 0001", b"key 0500", b"key 0999"]
     for key in keys:

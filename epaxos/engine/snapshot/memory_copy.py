@@ -1,0 +1,60 @@
+"""The state in memory, frozen for a backup. It is the way out for a replica whose records are damaged.
+
+Say that VA is lost for good, and IR lacks a command whose record is damaged at CA. No quorum forms, no repair ends, and
+no backup can be read from CA's disk. But CA has executed the command, so its memory has every write up to there.
+
+No checksum and no second replica has checked that memory, so only an operator may choose it. `Backups` begins the copy,
+and `backup/export.py` reads it between turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.snapshot.store import Cutting, SnapshotManifest
+from epaxos.errors import Refused
+
+
+class MemoryCopy:
+    """One frozen state. A machine has a single view, so the copy ends when the machine is frozen again."""
+
+    def __init__(self, applier: Applier, cutting: Cutting) -> None:
+        self._applier = applier
+        self._cutting: Cutting | None = cutting
+        self._why_ended = ""
+        self.manifest: SnapshotManifest = cutting.manifest
+        """It has its size and hash once `parts` has ended."""
+
+    @property
+    def is_ready(self) -> bool:
+        """False while the machine's database has yet to commit the state. That needs the own disk, and no quorum."""
+        return self._cutting is None or self._applier.unviewed is None
+
+    def parts(self) -> Iterator[bytes]:
+        """Yield the parts of the state, as in a snapshot. Raises Refused."""
+        while (part := self._next_part()) is not None:
+            yield part
+
+    def _next_part(self) -> bytes | None:
+        if (cutting := self._cutting) is None:
+            raise Refused(self._why_ended)
+        try:
+            part = next((part for _, part in cutting.cut if part is not None), None)
+            if part is None:
+                self.manifest = cutting.finished()
+            else:
+                cutting.count(part)
+        except Exception as error:  # noqa: BLE001  # from the code of the user: this may be the last replica that runs
+            self.end(unsaved(error))
+            raise Refused(self._why_ended) from None
+        return part
+
+    def end(self, why: str) -> None:
+        """Free the view, so that the machine keeps no old values for it. Further reads are refused with `why`."""
+        self._cutting, self._why_ended = None, self._why_ended or why
+
+
+def unsaved(error: Exception) -> str:
+    """Return the reason for which a state is not saved, if the machine has raised this."""
+    return f"the state machine cannot be saved: {error!r}"

@@ -1,0 +1,135 @@
+"""A real data file with a damaged key, or with a sector that the disk has lost."""
+
+import errno
+import os
+import re
+from contextlib import closing, suppress
+
+import lmdb
+import pytest
+
+from epaxos.errors import StorageError
+from epaxos.storage.damage import SpoiledKey, SpoiledRecord, scan_garbage
+from epaxos.storage.file_check import check_file
+from epaxos.storage.interface import WriteBatch
+from epaxos.storage.lmdb import Table
+from epaxos.storage.records import END_OF_KEYS, frame
+from epaxos.storage.scrub import Unreadable
+from epaxos.storage.wal_store import WalStore
+
+ENTRIES = {b"l" + n.to_bytes(2, "big"): b"<entry %d>" % n for n in range(1, 9)}
+RECORDS = {b"f": b"<base>", **ENTRIES, b"s": b"<large>" * 5_000, b"t": b"<vote>"}
+
+
+@pytest.fixture
+def store(tmp_path):
+    with closing(WalStore.open(tmp_path)) as first:
+        first.write(WriteBatch(tuple(RECORDS.items()), (), 1))
+    with closing(WalStore.open(tmp_path)) as second:
+        yield second
+
+
+def places(file, data):
+    """Return where the file has these bytes. An old copy of a page may have them too."""
+    return [found.start() for found in re.finditer(re.escape(data), file.read_bytes())]
+
+
+def flip(file, ats, mask):
+    with file.open("r+b", buffering=0) as opened:
+        for at in ats:
+            os.pwrite(opened.fileno(), bytes([os.pread(opened.fileno(), 1, at)[0] ^ mask]), at)
+
+
+def scrubbed(store):
+    scrub, found = store.scrub(), []
+    while not scrub.is_done:
+        found += scrub.step()
+    return found, scrub
+
+
+@pytest.mark.parametrize("key", [b"f", b"l\0\1", b"l\0\4", b"l\0\x08", b"t"])
+def test_no_flipped_bit_of_a_key_hides_a_record(store, tmp_path, key):
+    ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
+    for bit in range(8 * len(key)):
+        flip(file, bytes_ := [at + bit // 8 for at in ats], 1 << bit % 8)
+        with pytest.raises(SpoiledKey):
+            store.get(key)
+        for other, value in RECORDS.items():
+            with suppress(SpoiledKey):
+                assert store.get(other) == value
+            with suppress(SpoiledKey):
+                assert list(store.scan(other, b"m")) == [each for each in RECORDS.items() if other <= each[0] < b"m"]
+        assert len(list(scan_garbage(store, b"", END_OF_KEYS))) < len(RECORDS)
+        assert scrubbed(store)[1].bad_page
+        flip(file, bytes_, 1 << bit % 8)
+
+
+@pytest.mark.parametrize("key", [b"l\0\1", b"t"])
+def test_a_start_misses_no_record_whose_length_of_key_is_damaged(store, tmp_path, key):
+    store.close()
+    ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
+    for bit in range(9):
+        flip(file, bytes_ := [at - 2 + bit // 8 for at in ats], 1 << bit % 8)
+        for read in (lambda table: table.get(key), lambda table: list(table.scan(key, END_OF_KEYS))):
+            with pytest.raises(StorageError):
+                check_file(tmp_path)
+                with closing(Table.open(tmp_path, readonly=True)) as table:
+                    read(table)
+        flip(file, bytes_, 1 << bit % 8)
+
+
+def test_a_damaged_value_is_no_reason_to_doubt_the_gap_beside_it(store, tmp_path):
+    flip(file := tmp_path / "data.mdb", places(file, b"<vote>"), 1)
+    assert store.get(b"u") is None and store.get(b"s\0") is None and list(store.scan(b"s\0", b"t")) == []
+
+
+@pytest.fixture
+def lose_sector(tmp_path, monkeypatch):
+    """Let reads of one page of the large value fail with EIO. The map still shows it, so it can tell on its readers."""
+
+    def lose(page):
+        bad = (places(tmp_path / "data.mdb", b"<large>")[0] // 4096 + page) * 4096
+
+        def preadv(fd, buffers, at, real=os.preadv):
+            if at <= bad < at + len(buffers[0]):
+                raise OSError(errno.EIO, "Input/output error")
+            return real(fd, buffers, at)
+
+        def sendfile(*_):
+            raise OSError(errno.EIO, "Input/output error")
+
+        monkeypatch.setattr(os, "preadv", preadv)
+        monkeypatch.setattr(os, "sendfile", sendfile)
+
+    return lose
+
+
+def assert_not_read(store):
+    with pytest.raises(SpoiledRecord):
+        store.get(b"s")
+    assert list(scan_garbage(store, b"m", b"u")) == [(b"s", 0), (b"t", 6)]
+
+
+def test_an_unreadable_value_is_a_damaged_record_until_it_is_written_again(store, tmp_path, lose_sector):
+    lose_sector(3)
+    found, scrub = scrubbed(store)
+    assert (found, scrub.bad_page) == ([b"s"], "")
+    assert_not_read(store)
+    store.close()
+    with closing(WalStore.open(tmp_path)) as restarted:
+        assert_not_read(restarted)
+        restarted.write(WriteBatch(((b"s", b"new"),), (), 1))
+    with closing(WalStore.open(tmp_path)) as restarted:
+        assert restarted.get(b"s") == b"new"
+
+
+def test_a_value_without_its_first_page_is_never_deleted_and_stops_nothing(store, tmp_path):
+    with (file := tmp_path / "data.mdb").open("r+b") as opened:
+        os.pwrite(opened.fileno(), bytes(512), places(file, b"<large>")[0] // 4096 * 4096)
+    found, scrub = scrubbed(store)
+    assert (found, scrub.unreadable) == ([b"s"], {b"s": Unreadable.HEADER}) and scrub.bad_page
+    store.write(WriteBatch(((b"u", b"later"),), (b"s",), 1))
+    store.close()
+    assert store.failure is None
+    with lmdb.open(str(tmp_path), readonly=True) as env, env.begin() as transaction:
+        assert transaction.get(b"u") == frame(b"u", b"later")
