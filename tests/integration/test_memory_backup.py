@@ -130,7 +130,7 @@ async def test_an_abandoned_backup_frees_its_view(autojump_clock, make_config):
         with pytest.raises(epaxos.Refused, match="silent for a minute"):
             replica.export("READ", handle)
         handle = replica.export("BEGIN", "MEMORY").decode()
-        await until(machine.view)
+        await until(lambda: machine.view() is not None)
         replica.export("END", handle)
         await until(lambda: machine.view() is None)
 
