@@ -55,6 +55,22 @@ async def test_loaded_scripts(
     assert await (await site.log_in("writer"))("script load return~1") == sha1("return~1")
 
 
+async def test_a_script_loads_and_runs_everywhere_after_a_flood(
+    autojump_clock: MockClock, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stored, "MAX_LOADED", 2)
+    monkeypatch.setattr(stored, "MAX_CACHED", 2)
+    site.replica.cluster_version = stored.OVERFLOW_SINCE
+    for number in range(10):
+        name = await (await site.log_in("writer"))(f"script load return~{number}")
+        if number % 2:
+            restart(site)
+        assert await (await site.log_in("writer"))(f"evalsha {name} 0") == number
+    ask = await site.log_in("writer")
+    name = await ask("script load return~10")
+    assert (await ask(f"script flush; evalsha {name} 0"), await ask()) == ("OK", "NOSCRIPT")
+
+
 @RESTRICTED
 async def test_loads_in_flight(autojump_clock: MockClock, site: Site, user: str) -> None:
     ask, site.replica.holding = await site.log_in(user), True

@@ -218,7 +218,8 @@ class Scripts:
         if name not in self._known[owner].flushed:
             if name in queued or self._stored(CACHED + name) is not None:
                 return self._with_footprint(packed(by_name, name), source)
-            if self._stored(name) is not None:
+            # The overflow may lose a script at any moment, so one that a client has sent here travels with its source.
+            if self._stored(name) is not None or name not in self._known[owner].sources:
                 return whole(packed(by_name, name))
         if owner:
             return self._with_footprint(packed(by_source, source), source)
