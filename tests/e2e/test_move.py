@@ -183,13 +183,15 @@ async def test_a_dry_run_names_what_the_cluster_could_not_serve(source: redis.Re
 
 @pytest.mark.trio
 async def test_a_source_may_lack_the_commands_that_hosts_remove(store: redis.Redis, tmp_path: Path) -> None:
-    lacking = [word for name in ("MEMORY", "COMMAND", "CONFIG") for word in ("--rename-command", name, "")]
+    lacking = [word for name in ("MEMORY", "COMMAND", "AUTH") for word in ("--rename-command", name, "")]
     with redis_server(tmp_path, *lacking) as port, client(port) as server:
         fill(server, random.Random(1), 12)
         server.rpush("long", *range(2_000))
         server.bitpos("none", 1)
         assert await imported(tmp_path, url_of(server), "--dry-run") == (0, 0, {})
         assert await imported(tmp_path, url_of(server)) == (0, 13, {})
+        done = await epaxos(tmp_path, "import", f"redis://:secret@127.0.0.1:{port}")  # its error repeats the arguments
+        assert (done.code, "refuses the login" in done.err, "secret" in done.err) == (1, True, False), done.err
 
 
 @pytest.mark.trio
