@@ -17,6 +17,7 @@ import trio
 from epaxos.client.link import NOTHING, ResponseError, encode
 from epaxos.config import Address
 from epaxos.net.endpoint import reason
+from epaxos.runtime.long_calls import IN_A_READ
 from epaxos.security.handshake import NEEDS_TLS
 
 MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
@@ -25,8 +26,6 @@ UNORDERED: Final = encode(("EPAXOS", "UNORDERED"))
 _STATUS: Final = encode(("EPAXOS", "STATUS"))
 """The question for releases before 0.2.0, which lack `MEMBERS`."""
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
-IN_A_READ: Final = "BUSY it answers nothing during a read, which has run for "
-"""The answer of `embedding/doorman.py` to any command. Milliseconds follow."""
 _REPLY_BYTES_MAX: Final = 1 << 20
 _RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
 """The id that a restore draws. The id of any other cluster is its name."""

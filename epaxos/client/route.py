@@ -279,16 +279,22 @@ class Route:
         address, silence, reading_s = self._places.addresses[at], OSError("no answer"), -math.inf
         try:
             with trio.move_on_after(self._timeout_s):
-                stream = await self._encryption.open(self._connect, address, self._places.cluster)
-                silence = _NotServing("no answer")
-                try:
-                    await self._shake_hands(at, stream)
-                except BaseException:
-                    await trio.aclose_forcefully(stream)
-                    raise
-                return stream
-        except InARead as error:
-            silence, reading_s = _NotServing(str(error)), error.since_s
+                while True:
+                    stream = await self._encryption.open(self._connect, address, self._places.cluster)
+                    silence = silence if isinstance(silence, _NotServing) else _NotServing("no answer")
+                    try:
+                        await self._shake_hands(at, stream)
+                    except BaseException as error:
+                        await trio.aclose_forcefully(stream)
+                        if not isinstance(error, InARead):
+                            raise
+                        silence, reading_s = _NotServing(str(error)), error.since_s
+                    else:
+                        reading_s = -math.inf
+                        return stream
+                    if not self._config.is_pinned:  # the client of one certain replica waits for the end of the read
+                        break
+                    await trio.sleep(_STEP_S)
         finally:
             self._reading_s[self._places.names[at]] = reading_s
         raise silence

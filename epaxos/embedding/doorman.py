@@ -2,7 +2,7 @@
 
 To a client, a replica in a long read is as silent as a frozen one. Say that a report of 7 s runs at CA, and its client
 gives up and asks VA. Two of three replicas would stand still, and with them every write. So another thread tells the
-client's probe for how long the read has run, and the client waits for it (`Route._suspect`).
+client's probe for how long the read has run, and the client waits for it (`Route._abandon`).
 
 A read that holds the interpreter's lock stops that thread too. Its client then asks one more replica, and no third.
 """
@@ -18,9 +18,8 @@ from typing import Final
 
 import trio
 
-from epaxos.client.login import IN_A_READ
 from epaxos.net.encrypted import TlsStream
-from epaxos.runtime.long_calls import LOOK_S
+from epaxos.runtime.long_calls import IN_A_READ, LOOK_S
 from epaxos.security import handshake
 from epaxos.security.tls import Tls
 from epaxos.shell.driver import Driver

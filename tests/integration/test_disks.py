@@ -43,7 +43,9 @@ async def test_nothing_is_answered_while_the_disk_is_stuck_and_everything_after(
     await quiet(cluster)
 
 
-async def test_a_disk_that_gets_stuck_at_any_moment_of_a_proposal(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_a_disk_that_gets_stuck_at_any_moment_of_a_proposal(autojump_clock, cluster, monkeypatch):
+    # A checkpoint would depend on the stuck command, so that the peers recover it, and it is rightly answered.
+    monkeypatch.setattr("epaxos.shell.comparison.LOOK_S", 10_000)
     outcomes = Outcomes()
     for moment_us in range(0, 46_000, 1_000):
         async with trio.open_nursery() as nursery:
