@@ -14,7 +14,8 @@ from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import backups, changes, findings, health, keys, leases, mishaps
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import READ, Violation
-from epaxos.testing.operations.world import PASSWORD, Feature, World
+from epaxos.testing.operations.world import PASSWORD, WITHIN_S, Feature, World
+from epaxos.testing.virtual.links import disagreements
 
 AGE_MAX_MS: Final = 3_000
 """The age of a stale read in a sound cluster is about a second."""
@@ -45,12 +46,23 @@ async def finish(world: World) -> None:
         for name, (_, password) in world.users.items():
             await findings.check_login(world, world.rng.choice(cluster.voters), name, password)
     if world.is_sound:
+        await _must_agree(world)
         await leases.must_be_local(world)
         if Feature.ROUNDS in world.features and len(cluster.voters) > 1:
             host = world.rng.choice(cluster.voters)
             await world.must(partial(_has_rounds, world, host), f"near replicas do not batch in rounds: {host}")
         await backups.back_up(world)
     await health.ask(world)
+
+
+async def _must_agree(world: World) -> None:
+    """Return once both ends of each link between voters agree on all that they announce."""
+    deadline_s = trio.current_time() + WITHIN_S
+    processes = [host.replica for host in world.cluster.voters if host.replica is not None]
+    while found := disagreements([each.driver for each in processes if each.driver is not None]):
+        if trio.current_time() > deadline_s:
+            raise Violation(f"the ends of a link disagree at rest: {found[0]}")
+        await trio.sleep(0.3)
 
 
 async def _is_settled(world: World) -> bool:

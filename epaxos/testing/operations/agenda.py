@@ -10,7 +10,7 @@ import itertools
 import math
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import Final
+from typing import Any, Final, cast
 
 import trio
 
@@ -60,7 +60,7 @@ class Agenda:
     async def drive(self, loop: Loop, turn: Turn) -> None:
         """Make the turns of a replica: see `loop.DRIVER`."""
         context, failures, failed = copy_context(), list[Exception](), trio.Event()
-        host, next_us = PROCESS.get().host, math.inf
+        process, next_us = PROCESS.get(), math.inf
         """`next_us` is the time of the earliest step that is entered. At -inf the loop has ended."""
 
         def enter(due_us: int = 0) -> None:
@@ -72,8 +72,8 @@ class Agenda:
         def step() -> None:
             nonlocal next_us
             next_us = math.inf
-            if self.now_us < host.frozen_until_us:
-                enter(host.frozen_until_us)
+            if self.now_us < process.host.frozen_until_us:
+                enter(process.host.frozen_until_us)
                 return
             try:
                 deadline_s = loop.step(turn)
@@ -87,8 +87,9 @@ class Agenda:
 
         vars(loop)["rouse"] = enter
         enter()
+        process.driver = cast(Any, turn).__self__
         try:
             await failed.wait()
         finally:
-            next_us = -math.inf
+            next_us, process.driver = -math.inf, None
         raise failures[0]

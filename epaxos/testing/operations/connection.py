@@ -68,6 +68,11 @@ class Socket(trio.abc.Stream, Carrier):
             end._is_broken = True
             end.end("Connection reset by peer")
 
+    def lose(self) -> None:
+        """Break this end only. The other end keeps the connection, and hears nothing more."""
+        self._is_open = False
+        self.end("Connection timed out")
+
     def close(self) -> None:
         """Close this end. Data in flight still arrives."""
         if self._is_open:

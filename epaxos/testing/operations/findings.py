@@ -30,7 +30,7 @@ async def _sound_voter(world: World) -> Host | None:
         return None
     for host in world.cluster.voters:
         await world.must(partial(world.writes, host), f"a voter of a sound cluster does not serve: {host}")
-    return world.rng.choice(world.cluster.voters)
+    return world.victim(world.cluster.voters)
 
 
 async def _must_name(world: World, host: Host, fault: str, remedy: str) -> None:

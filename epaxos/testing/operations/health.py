@@ -12,7 +12,7 @@ from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.mishaps import start_again
 from epaxos.testing.operations.world import FILE, WITHIN_S, World
 
-_HARMLESS: Final = ("slow links", "hung disk", "wrong clock")
+_HARMLESS: Final = ("slow links", "slow disk", "half-open link", "hung disk", "wrong clock")
 """The faults that need not show in the verdict as long as every voter takes writes."""
 
 

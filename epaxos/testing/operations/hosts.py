@@ -15,6 +15,7 @@ import trio
 
 from epaxos.config import Address
 from epaxos.kv.machine import PyKv
+from epaxos.shell.driver import Driver
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.testing.virtual.disk import VirtualDisk
 
@@ -108,6 +109,8 @@ class Process:
         """The replicated object of a program, once it serves."""
         self.store: Store | None = None
         """The latest records of a replica."""
+        self.driver: Driver | None = None
+        """The driver of a replica, while it makes turns."""
         self.is_killed = False
         self.scope = trio.CancelScope()
         self.ended = trio.Event()

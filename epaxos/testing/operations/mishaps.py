@@ -11,6 +11,7 @@ from functools import partial
 
 import trio
 
+from epaxos.testing.operations.connection import Socket
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import Feature, World
@@ -59,6 +60,21 @@ def break_links(world: World, host: Host) -> None:
         world.trouble(kind, [host, other], partial(world.network.mend, host, other))
 
 
+def lose_ends(world: World, host: Host) -> None:
+    """Let one end of a host's connections lose them. The other end keeps them until it notices, or until the mend."""
+    for other in [each for each in world.cluster.hosts if each is not host]:
+        paths = world.rng.sample([world.network.path(host, other), world.network.path(other, host)], k=2)
+        calls = [call for path in paths[: world.rng.randint(1, 2)] for call in path.calls[-1:]]
+        for call in calls:
+            world.rng.choice([call, call.other]).lose()
+        world.trouble("half-open link", [host, other], partial(_reset, calls))
+
+
+def _reset(calls: list[Socket]) -> None:
+    for call in calls:
+        call.reset()
+
+
 def throttle(world: World, host: Host) -> None:
     """Let a host receive so slowly that a snapshot takes many seconds."""
     paths = [world.network.path(each, host) for each in world.cluster.hosts if each is not host]
@@ -71,13 +87,18 @@ def throttle(world: World, host: Host) -> None:
     world.trouble("slow links", [host], partial(limit, None))
 
 
-FAULTS = (fill_disk, hang_disk, fill_memory, set_clock, break_links, throttle)
+FAULTS = (fill_disk, hang_disk, fill_memory, set_clock, break_links, lose_ends, throttle)
 
 
 async def fault(world: World, kind: Callable[[World, Host], None]) -> None:
-    """Let a fault of this kind begin at some host."""
+    """Let a fault of this kind begin at some host. Sometimes it ends, and strikes again while the host recovers."""
     if hosts := [host for host in world.cluster.hosts if not world.troubles_of(host)]:
-        kind(world, world.rng.choice(hosts))
+        kind(world, host := world.victim(hosts))
+        if world.rng.random() < 0.3:
+            await trio.sleep(world.rng.choice([0.1, 1, 3]))
+            world.mend(world.troubles_of(host))
+            await trio.sleep(world.rng.choice([0.05, 0.2, 1]))
+            kind(world, host)
 
 
 # -------------------------------------------------------------------------------------------- replicas and directories
@@ -97,12 +118,12 @@ async def start_again(world: World, host: Host) -> None:
 
 async def stop(world: World) -> None:
     """Stop a replica, and leave it off."""
-    await world.stop(world.rng.choice(world.cluster.hosts))
+    await world.stop(world.victim(world.cluster.hosts))
 
 
 async def restart(world: World) -> None:
     """Restart one replica or all. Meanwhile the others may compact their logs."""
-    hosts = list(world.cluster.hosts) if world.rng.random() < 0.2 else [world.rng.choice(world.cluster.hosts)]
+    hosts = list(world.cluster.hosts) if world.rng.random() < 0.2 else [world.victim(world.cluster.hosts)]
     await world.stop(*hosts)
     if world.rng.random() < 0.5:
         await checkpoint(world)
@@ -121,7 +142,7 @@ async def checkpoint(world: World) -> None:
 async def lose_disk(world: World) -> None:
     """Restart a voter on an empty directory."""
     if voters := world.cluster.voters:
-        await world.stop(host := world.rng.choice(voters))
+        await world.stop(host := world.victim(voters))
         world.wipe(host)
         await start_again(world, host)
 

@@ -26,6 +26,7 @@ from epaxos.testing.operations import (
     leases,
     mishaps,
     neighbours,
+    overlaps,
 )
 from epaxos.testing.operations.commands import Program
 from epaxos.testing.operations.ledger import Violation
@@ -48,7 +49,8 @@ FEATURES: Final = {
 """The share of the seeds with each feature."""
 NEIGHBOURS_SHARE: Final = 0.5
 """The share of the seeds whose repaired cluster gets a bad neighbour."""
-STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
+_OF_LINKS: Final = (mishaps.break_links, mishaps.lose_ends)
+STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[object]]]]] = {
     "add": (4, changes.add),
     "remove": (4, changes.remove),
     "replace": (4, changes.replace),
@@ -69,6 +71,7 @@ STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
     "stop": (2, mishaps.stop),
     "restart": (2, mishaps.restart),
     "checkpoint": (2, mishaps.checkpoint),
+    "interrupt slow work": (4, overlaps.interrupt),
     "lose a disk": (2, mishaps.lose_disk),
     "wrong directory": (1, mishaps.wrong_directory),
     "move a disk": (1, mishaps.move_disk),
@@ -79,7 +82,7 @@ STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[None]]]]] = {
     "fill a client port": (1, findings.fill_port),
     "repair": (1, mishaps.repair),
     **{
-        kind.__name__.replace("_", " "): (3 if kind is mishaps.break_links else 1, partial(mishaps.fault, kind=kind))
+        kind.__name__.replace("_", " "): (3 if kind in _OF_LINKS else 1, partial(mishaps.fault, kind=kind))
         for kind in mishaps.FAULTS
     },
 }
@@ -102,6 +105,8 @@ CHAINS: Final = {
     "fill memory": ("bring keys back", "remove", "health"),
     "hang disk": ("back up", "remove", "change the leases"),
     "break links": ("health", "rolling restart", "remove", "switch the protocol"),
+    "lose ends": ("lose ends", "fill memory", "restart", "switch the protocol"),
+    "damage a snapshot": ("damage a snapshot", "restart"),
     "move a disk": ("distribute the file", "back up", "rolling restart"),
 }
 """What tends to follow a mishap."""

@@ -104,6 +104,7 @@ class World:
         self.retains_log = rng.choice([True, False])
         """False if new files retain no log, so that a replica that lags by one checkpoint must fetch a snapshot."""
         self._paths = 0
+        self._victim: Host | None = None
 
     def switch_on(self, features: list[Feature]) -> None:
         """Choose the features, before the first cluster is founded. An object has no users."""
@@ -117,6 +118,12 @@ class World:
     def has_accident(self, share: float) -> bool:
         """Draw whether an accident strikes the next command."""
         return self.rng.random() < share and not (self.has_several_kinds or self.is_calm)
+
+    def victim(self, hosts: Sequence[Host]) -> Host:
+        """Draw the host for a fault. Half of the time it is that of the last one."""
+        if self._victim is None or self._victim not in hosts or self.rng.random() < 0.5:
+            self._victim = self.rng.choice(hosts)
+        return self._victim
 
     def tell(self, text: str) -> None:
         """Add a line to the story."""
@@ -350,5 +357,5 @@ class World:
 
     async def let_notice(self) -> None:
         """Wait until the replicas can have noticed the last fault. Silence takes them a few seconds."""
-        is_silent = any(each.kind in ("silent link", "hung disk") for each in self.troubles)
+        is_silent = any(each.kind in ("silent link", "half-open link", "hung disk") for each in self.troubles)
         await trio.sleep_until(self.troubled_s + (4 if is_silent else 1.2) if self.troubles else 0)

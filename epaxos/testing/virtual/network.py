@@ -2,7 +2,7 @@
 
 Every ordered pair of places has a `Wire`. All present and future connections between them share its state. A stream is
 like TCP: it cuts data anywhere, holds a bounded amount in flight, makes the sender wait for more, and loses what was in
-flight when it breaks.
+flight when it breaks. It may also break at one end only, and is then half-open.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ class _Pipe:
         self.broken = False
         self.ended = False
         """True once the sender has closed. Data in flight still arrives."""
+        self.has_sender = self.has_receiver = True
+        """False once that end has lost the connection. The other end is not told, and nothing arrives any more."""
         self._chunks: deque[tuple[int, bytes]] = deque()
         """(time of arrival, bytes), in order."""
         self._held_bytes = 0
@@ -91,11 +93,11 @@ class _Pipe:
         while at < len(data):
             # Never put a little into a window that is nearly full. Pieces would become ever smaller.
             fits_bytes = self.wire.window_bytes - min(len(data) - at, self.wire.window_bytes // 4)
-            while not self.broken and not self.ended and self._held_bytes > fits_bytes:
+            while self.has_sender and not self.broken and not self.ended and self._held_bytes > fits_bytes:
                 await self.changed.park()
             if self.ended:
                 raise trio.ClosedResourceError("this end was closed")
-            if self.broken:
+            if self.broken or not self.has_sender:
                 raise trio.BrokenResourceError("the connection is broken")
             chunk = bytes(data[at : at + self.wire.window_bytes - self._held_bytes])
             at += len(chunk)
@@ -114,12 +116,12 @@ class _Pipe:
     async def receive(self, max_bytes: int) -> bytes:
         await trio.lowlevel.checkpoint()
         while True:
-            if self.broken:
+            if self.broken or not self.has_receiver:
                 raise trio.BrokenResourceError("the connection is broken")
-            due_us = self._chunks[0][0] if self._chunks and not self.wire.stalled else None
+            due_us = self._chunks[0][0] if self._chunks and self.has_sender and not self.wire.stalled else None
             if due_us is not None and due_us <= now_us():
                 return self._take(max_bytes)
-            if self.ended and not self._chunks:
+            if self.ended and self.has_sender and not self._chunks:
                 self.wire.pipes.pop(self, None)
                 return b""
             with trio.move_on_at(math.inf if due_us is None else due_us / 1e6):
@@ -180,8 +182,20 @@ class VirtualStream(trio.abc.Stream):
         if not self._closed:
             self._closed = True
             self._out.end()
-            self._into.reset()
+            if self._into.has_receiver:
+                self._into.reset()
         await trio.lowlevel.checkpoint()
+
+    def lose(self) -> None:
+        """Break this end only. The other end keeps the connection, as after a power cut or behind a firewall."""
+        self._out.has_sender = self._into.has_receiver = False
+        for pipe in self._out, self._into:
+            pipe.changed.unpark_all()
+
+    @property
+    def is_lost(self) -> bool:
+        """True after `lose`."""
+        return not self._out.has_sender
 
     def _check_open(self) -> None:
         if self._closed:
@@ -239,6 +253,8 @@ class VirtualNetwork:
         self.addresses: dict[Address, ReplicaId] = {}
         self.calls: list[tuple[str, str]] = []
         """Every attempt to connect: (from, to)."""
+        self.ends: dict[tuple[str, str], tuple[VirtualStream, VirtualStream]] = {}
+        """Both ends of the last connection (from, to), the caller's first."""
 
     def at(self, me: ReplicaId, file: Config | None = None) -> _Endpoint:
         """Return the network of place `me` for `open_replica`. Without its `file`, that lists the places in order."""
@@ -300,6 +316,6 @@ class VirtualNetwork:
             await trio.sleep_forever()
         if there.cut or back.cut or peer not in self.listeners:
             raise ConnectionRefusedError(111, "Connection refused")
-        mine, theirs = stream_pair(there, back)
+        mine, theirs = self.ends[self._names[me], self._names[peer]] = stream_pair(there, back)
         self.listeners[peer].send.send_nowait(theirs)
         return mine
