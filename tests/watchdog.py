@@ -25,6 +25,8 @@ TICKS = 25
 CHILDRENS_SHARE = 0.1
 """The part of the time that counts while a child process computes. A slow machine stretches such work the most."""
 
+_WATCHES: list[_Watch] = []
+
 
 class Hung(BaseException):
     """It ends the test. No `except Exception` catches it, and Hypothesis does not run the example again."""
@@ -33,7 +35,7 @@ class Hung(BaseException):
 @contextlib.contextmanager
 def watched(limit_s: float) -> Iterator[None]:
     """Fail the block once it has had `limit_s` for itself."""
-    watch = _Watch(limit_s)
+    _WATCHES.append(watch := _Watch(limit_s))
     before = signal.signal(signal.SIGALRM, watch.tick)
     signal.setitimer(signal.ITIMER_REAL, limit_s / TICKS, limit_s / TICKS)
     try:
@@ -44,15 +46,22 @@ def watched(limit_s: float) -> Iterator[None]:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
+        _WATCHES.pop()
     if watch.report:
         raise pytest.fail.Exception(watch.report, pytrace=False) from None
+
+
+def note_progress() -> None:
+    """Let the limit begin anew. A generator that has finished a case does not hang."""
+    for watch in _WATCHES:
+        watch.used_s = 0.0
 
 
 class _Watch:
     def __init__(self, limit_s: float) -> None:
         self.report = ""
         self._limit_s = limit_s
-        self._used_s = 0.0
+        self.used_s = 0.0
         self._looked_s = monotonic()
         self._times: dict[Path, tuple[float, float]] | None = None
         self._ticks_left = TICKS // 5
@@ -84,8 +93,8 @@ class _Watch:
             queued_s += waited_s - waited_before_s
             working_s += ran_s - ran_before_s if thread.parts[2] != str(os.getpid()) else 0
         own_s = max(0, passed_s - queued_s)
-        self._used_s += own_s - (1 - CHILDRENS_SHARE) * min(own_s, working_s)
-        return self._used_s
+        self.used_s += own_s - (1 - CHILDRENS_SHARE) * min(own_s, working_s)
+        return self.used_s
 
 
 def _is_in_trio() -> bool:

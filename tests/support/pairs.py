@@ -19,6 +19,8 @@ from itertools import combinations, product
 from random import Random
 from typing import Any
 
+from tests.watchdog import note_progress
+
 Condition = tuple[str, Hashable]
 """A dimension, and one of its values."""
 
@@ -45,6 +47,7 @@ class Pairs:
         for name, value in case.items():
             assert value in self._dimensions[name], f"{name} has no value {value!r}"
         self._cases += 1
+        note_progress()
         for pair in self._pairs(case):
             assert pair in self._counts, f"{_text(pair)} was excluded, and has happened"
             self._counts[pair] += 1

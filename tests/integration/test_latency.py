@@ -1,0 +1,136 @@
+"""Beside one fault and traffic on other keys, and some seconds after a burst, a command takes its usual round trips.
+
+docs/reference/topology.md has those bounds. All sites are equally far apart, so no fault leaves only farther ones.
+"""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.cluster import linked, set_world, until
+from tests.support.pairs import Pairs
+
+pytestmark = pytest.mark.trio
+
+ROUND_TRIP_S = 0.2
+LEADER = "CA"
+SPARE = 0.25
+"""The share of a round trip that syncs and the pace of batches may add."""
+AFTER_S = 3
+"""The time since a burst, or since a fault that takes the others a moment to notice."""
+
+
+class Sink(epaxos.StateMachine):
+    def apply(self, command):
+        return b""
+
+    def save(self):
+        return []
+
+    def load(self, chunks):
+        pass
+
+
+async def strike(cluster, fault, victim):
+    network, disk = cluster.network, cluster.disks[victim]
+    wires = [(network.wire(victim, each), network.wire(each, victim)) for each in cluster.replicas if each != victim]
+    if fault in ("crash", "restart"):
+        await cluster.stop(victim, cancel=True)
+    if fault == "restart":
+        cluster.launch(victim)
+    elif fault == "hung disk":
+        disk.stick()
+    elif fault == "slow disk":
+        disk.sync_us = 500_000
+    elif fault == "half-open link":
+        network.ends[LEADER, victim][1].lose()
+    for out, into in wires:
+        if fault == "silence":
+            out.stall()
+            into.stall()
+        elif fault == "narrow links":
+            out.bytes_per_s = into.bytes_per_s = 20_000
+
+
+async def send(cluster, name, command, key):
+    with suppress(epaxos.Rejected, epaxos.Unknown, KeyError):
+        await cluster.replicas[name].propose(command, writes=[key])
+
+
+async def keep_sending(cluster, nursery, traffic):
+    for number in itertools.count():
+        name = cluster.config.names[number % cluster.config.n]
+        key = b"hot" if traffic == "a hot key" else b"other %d" % number
+        nursery.start_soon(send, cluster, name, bytes(20_000 if traffic == "large values" else 10), key)
+        await trio.sleep(0.67 * ROUND_TRIP_S)
+
+
+async def burst(cluster, kind, names):
+    count, size = {"none": (0, 0), "many commands": (200, 10), "many bytes": (10, 200_000)}[kind]
+    async with trio.open_nursery() as nursery:
+        for number in range(count):
+            nursery.start_soon(send, cluster, names[number % len(names)], bytes(size), b"burst %d" % (number % 50))
+            await trio.sleep(0.02 * (number % 10 == 0))
+
+
+async def judge(cluster, name, command):
+    replica, keys = cluster.replicas[name], [b"%b %d" % (name.encode(), number) for number in range(2)]
+    for _ in range(3):
+        began_s = trio.current_time()
+        if command == "read":
+            await replica.read(b"", reads=keys[:1])
+        else:
+            await replica.propose(b"", writes=keys[: 1 + (command == "write of two keys")])
+        took = (trio.current_time() - began_s) / ROUND_TRIP_S
+        allowed = 1 if cluster.config.protocol == "epaxos" or name == LEADER else 2
+        assert took <= allowed + SPARE, f"a {command} at {name} took {took:.2f} round trips"
+        await trio.sleep(0.6 * ROUND_TRIP_S)
+
+
+async def run(config, case, seed):
+    async with open_cluster(config, Sink, seed=seed) as cluster, trio.open_nursery() as nursery:
+        set_world(cluster)
+        cluster.network.delay(us=round(ROUND_TRIP_S * 1e6 / 2))
+        await cluster.start()
+        await linked(cluster)
+        await until(lambda: all(replica.status()["ready"] for replica in cluster.replicas.values()))
+        nursery.start_soon(keep_sending, cluster, nursery, case["traffic"])
+        await trio.sleep(1)
+        *sound, victim = config.names
+        if case["fault began"] == "before the burst":
+            await strike(cluster, case["fault"], victim)
+        await burst(cluster, case["burst"], sound)
+        await trio.sleep(AFTER_S)
+        if case["fault began"] == "just now":
+            await strike(cluster, case["fault"], victim)
+        async with trio.open_nursery() as judges:
+            for name in sound:
+                judges.start_soon(judge, cluster, name, case["command"])
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("voters", [3, pytest.param(5, marks=pytest.mark.slow)])
+async def test_a_command_takes_no_more_round_trips_than_the_manual_says(autojump_clock, make_config, chance, voters):
+    pairs = Pairs(
+        fault=("crash", "restart", "hung disk", "slow disk", "silence", "half-open link", "narrow links"),
+        traffic=("small values", "large values", "a hot key"),
+        burst=("none", "many commands", "many bytes"),
+        command=("write", "write of two keys", "read"),
+        protocol=("epaxos", "raft"),
+        **{"fault began": ("before the burst", "just now")},
+    )
+    for case in pairs.cases(seed=chance):
+        print(case)
+        config = make_config(voters)
+        config = replace(config, protocol=case["protocol"], leader=replace(config.leader, preferred=LEADER))
+        with trio.fail_after(120):
+            await run(config, case, chance)
+        pairs.count(**case)
+    pairs.check()

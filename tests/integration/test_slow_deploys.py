@@ -1,0 +1,101 @@
+"""Stops, deploys and changes of the members, while snapshots, fetches or loads take longer than a deploy's waits."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from epaxos.embedding import caller
+from epaxos.embedding.releases import stages
+from epaxos.engine.snapshot import write_pace
+from epaxos.messages import MAX_PART_BYTES
+from epaxos.testing.virtual.disk import VirtualDisk
+from tests.support.cluster import SYNC_US, until
+from tests.support.deploys import FAR_US, DearShop, Shop, loading_for, open_shop
+from tests.support.pairs import Pairs
+
+pytestmark = pytest.mark.trio
+
+PARTS = 8
+SLOW_S = {"snapshot": 1.6 * stages.STALL_S, "fetch": 1.2 * stages.FETCH_S, "load": 1.5 * stages.RECONNECT_S}
+"""Each takes longer than the wait that could be mistaken for its end."""
+
+
+@contextmanager
+def slow(sites, work, names):
+    """Make one kind of work slow. A snapshot goes on all the while, with a sync for each of its parts."""
+    wires = [sites.cluster.network.wire(each, name) for name in names for each in sites.names if each != name]
+    disks = [sites.cluster.disks[name] for name in names]
+    for disk in disks if work == "snapshot" else ():
+        disk.sync_us = round(SLOW_S[work] * 1e6 / PARTS)
+    for wire in wires if work == "fetch" else ():
+        wire.bytes_per_s, wire.window_bytes = round(PARTS * MAX_PART_BYTES / SLOW_S[work]), 1 << 13
+    with loading_for(SLOW_S[work] if work == "load" else 0), patch.multiple(write_pace, UNSYNCED_BYTES=1, IDLE_STEPS=1):
+        yield
+    for disk in sites.cluster.disks.values():
+        disk.sync_us = SYNC_US
+    for wire in wires:
+        wire.bytes_per_s = None
+
+
+async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
+    await sites.stop(*names, kill=kill)
+    await sites.start(cls, *names)
+    if is_repeated:  # while it loads, or waits for its snapshot
+        await trio.sleep(2)
+        await sites.stop(*names, kill=kill)
+        await sites.start(cls, *names)
+
+
+async def act(sites, action, is_repeated):
+    """Return the release that all replicas are to run in the end."""
+    if action == "all stop":
+        await deploy(sites, DearShop, sites.names, is_repeated=is_repeated)
+    elif action == "new member":
+        await sites.stop("CA", kill=True)
+        sites.cluster.disks["CA"] = VirtualDisk(sync_us=sites.cluster.disks["CA"].sync_us)
+        await sites.start(Shop, "CA", join=True)
+        if is_repeated:
+            await trio.sleep(2)
+            await deploy(sites, Shop, ["CA"], kill=True)
+        await until(lambda: "VA" in sites.at)
+        await sites.replica("VA").replace_member("CA", timeout_s=120)
+        return Shop
+    else:
+        await deploy(sites, DearShop, ["CA"], kill=action == "one is killed", is_repeated=is_repeated)
+        await until(lambda: sites.refusals or ("CA" in sites.at and sites.replica("CA").status()["ready"]))
+    return DearShop
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", pytest.param("raft", marks=pytest.mark.slow)])
+async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_clock, chance, protocol, monkeypatch):
+    monkeypatch.setattr(caller, "PAUSE_S", 0.25)
+    pairs = Pairs(
+        work=SLOW_S,
+        at=("CA", "all"),
+        action=("all stop", "one stops", "one is killed", "new member"),
+        is_repeated=(False, True),
+    )
+    pairs.exclude(work="fetch", action="all stop")
+    for case in pairs.cases(seed=chance):
+        print(case)
+        more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
+        async with open_shop(protocol=protocol, delay_us=FAR_US if protocol == "raft" else 20_000, more=more) as sites:
+            await sites.at["CA"].weigh(PARTS * MAX_PART_BYTES)
+            await sites.replica("CA").snapshot(fresh=True)
+            await until(lambda: all(sites.replica(name).status()["checkpoints"]["kept"] for name in sites.names))
+            with slow(sites, case["work"], sites.names if case["at"] == "all" else ["CA"]):
+                began_s = trio.current_time()
+                release = await act(sites, case["action"], case["is_repeated"])
+                await until(lambda: sites.refusals or len(sites.at) == len(sites.names))
+                assert trio.current_time() - began_s > SLOW_S[case["work"]], "the work was not slow"
+                assert not sites.refusals and not sites.count("stopped_unsaved")
+            for name in sites.names:
+                if sites.release[name] is not release:
+                    await deploy(sites, release, [name])
+            await sites.check()
+        pairs.count(**case)
+    pairs.check()
