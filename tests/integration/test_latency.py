@@ -116,13 +116,15 @@ async def run(config, case, seed):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("voters", [3, pytest.param(5, marks=pytest.mark.slow)])
-async def test_a_command_takes_no_more_round_trips_than_the_manual_says(autojump_clock, make_config, chance, voters):
+@pytest.mark.parametrize(("voters", "kinds"), [(3, 2), *(pytest.param(n, 3, marks=pytest.mark.slow) for n in (3, 5))])
+async def test_a_command_takes_no_more_round_trips_than_the_manual_says(
+    autojump_clock, make_config, chance, voters, kinds
+):
     pairs = Pairs(
         fault=("crash", "restart", "hung disk", "slow disk", "silence", "half-open link", "narrow links"),
-        traffic=("small values", "large values", "a hot key"),
-        burst=("none", "many commands", "many bytes"),
-        command=("write", "write of two keys", "read"),
+        traffic=("large values", "a hot key", "small values")[:kinds],
+        burst=("many commands", "many bytes", "none")[:kinds],
+        command=("write", "read", "write of two keys")[:kinds],
         protocol=("epaxos", "raft"),
         **{"fault began": ("before the burst", "just now")},
     )
