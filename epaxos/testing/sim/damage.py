@@ -22,7 +22,7 @@ from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.faults import DAMAGED_KEY, DECAY
+from epaxos.testing.sim.faults import AGAIN, DAMAGED_KEY, DECAY
 from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 from epaxos.testing.spoiling import Flaw, id_of
@@ -44,6 +44,8 @@ class Damage:
         self._scrubs = 0
         """The number of scrubs that are due."""
         self._has_paused = False
+        self._struck: set[bytes] = set()
+        """The keys that were damaged so far, at any replica."""
 
     def strike(self, node: Node) -> None:
         """Damage a few records of one replica."""
@@ -52,7 +54,9 @@ class Damage:
             return
         flaw = pick(cluster.forks["damage.flaws"], self._flaws)
         keys = [key for key, _ in node.disk.scan(b"", END_OF_KEYS)]
-        if chance(rng, 0.6):  # peers ask for the newest decisions
+        if AGAIN in cluster.swarm.kinds and (struck := [key for key in keys if key in self._struck]):
+            keys = struck  # a record that was repaired, or the copy from which a peer is to be repaired
+        elif chance(rng, 0.6):  # peers ask for the newest decisions
             ids = {key: id_ for key in keys if (id_ := self._id_of(key)) and self._may_spoil(node, key, flaw)}
             keys = sorted(ids, key=ids.__getitem__)[-12:]
         for _ in range(between(rng, 1, 3) if keys else 0):
@@ -60,6 +64,7 @@ class Damage:
             if self._may_spoil(node, key, flaw):
                 cluster.trace.line(f"{cluster.now_us} {node.me} has a damaged record {key!r}: {flaw.value}")
                 node.spoil(key, flaw)
+                self._struck.add(key)
             else:
                 cluster.record.excused[Excuse.NEEDED_RECORD] += 1
         self.scrub_soon(node)
