@@ -20,6 +20,7 @@ from epaxos.backup.export import Exports
 from epaxos.backup.file import Pipe, open_backup, open_output, verify
 from epaxos.engine.snapshot.store import part_key
 from epaxos.testing.operations.world import World
+from tests.support.cluster import until
 from tests.support.world import events, failure, in_a_world, result
 
 
@@ -217,6 +218,7 @@ async def test_damage_is_a_fault_until_a_checkpoint_has_repaired_it(world: World
     await world.stop(world.hosts[1])
     await world.stop(world.hosts[2])  # without a majority there is no repair
     assert "checksum" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
+    await until(lambda: events(host, "data_damaged"))
     assert "its data is damaged" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
     assert len(events(host, "data_damaged")) == 1
     assert "Keep the replica running" in (await world.run("health")).result["faults"]["R1"]
