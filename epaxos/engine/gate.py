@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from typing import cast
 
 from epaxos.errors import broken
-from epaxos.protocols.interface import NEVER, NEWEST, Decide, Save, SaveSeq, Send, Timer
+from epaxos.protocols.interface import NEVER, NEWEST, Decide, Duty, Save, SaveSeq, Send, Timer
 from epaxos.storage.interface import BatchSeq, WriteBatch
 
 
@@ -80,7 +80,9 @@ class Gate:
     def save(self, effect: Save) -> None:
         """Add the records of a `Save` to the next write batch. The last put or drop of a key counts."""
         if effect.write_seq < self._write_seq:  # an earlier sync would release the messages that wait for this save
-            raise broken(f"save {effect.write_seq} of the protocol follows save {self._write_seq}")
+            raise broken(
+                f"save {effect.write_seq} of the protocol follows save {self._write_seq} ({Duty.DECLARATIONS})"
+            )
         records, prefix = self.records, self._prefix
         for key, value in effect.puts:
             records[prefix + key] = value

@@ -7,7 +7,7 @@ event, and prints the rows that changed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import NamedTuple, Protocol as Interface
+from typing import ClassVar, NamedTuple, Protocol as Interface
 
 from epaxos.command import Batch, Payload
 from epaxos.ids import InstanceId, ReplicaId, Vector
@@ -59,32 +59,38 @@ class Cell(NamedTuple):
         return f"{self.phase} {self.message}"
 
 
-class View(Interface):
-    """Shows one protocol's state as rows of text, and names the transitions whose coverage the simulator counts."""
+class View:
+    """Shows one protocol's state as rows of text, and names the transitions whose coverage the simulator counts.
 
-    @property
-    def lanes(self) -> bool:
-        """True if an id names its coordinator and one payload for ever. Otherwise it is a place in one log."""
+    This base shows nothing, which is enough for the first seeds of a protocol with one log.
+    """
+
+    lanes: ClassVar[bool] = False
+    """True if an id names its coordinator and one payload for ever. Otherwise it is a place in one log."""
+    actions: ClassVar[Mapping[str, Action]] = {}
+    """The actions, by the verb that a scenario uses."""
 
     def place(self, key: bytes) -> InstanceId | None:
-        """Return the id that the record under this key is about, or None."""
-
-    @property
-    def actions(self) -> Mapping[str, Action]:
-        """The actions, by the verb that a scenario uses."""
+        """Return the id that the record under this key is about, or None. A checkpoint repairs only such a record."""
+        return None
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:
         """Return the state of a replica as rows, in a stable order."""
+        return []
 
     def stored(self, log: LogView, n: int, words: Words) -> list[Row]:
         """Return the part of the state that is on the replica's disk, under the same names."""
+        return []
 
     @property
     def cells(self) -> frozenset[Cell]:
         """Every cell that a hostile run can reach. Many runs together should visit them all."""
+        return frozenset()
 
     def phase(self, protocol: Protocol, message: Message) -> str:
         """Return the phase of the replica when this message reaches it, before it acts on it."""
+        return "any"
 
     def carried(self, protocol: Protocol) -> Iterator[tuple[InstanceId, Batch]]:
         """Yield the ids whose batch this replica knows, with the batch. Empty without `lanes`."""
+        return iter(())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.execution.interface import Executor
 from epaxos.execution.total import TotalExecutor
-from epaxos.protocols.interface import Decide, LogView, Protocol, ProtocolConfig, Random
+from epaxos.protocols.interface import Decide, LogView, Protocol, ProtocolConfig, Random, index_id
 from epaxos.protocols.registry import Factory
 from tests.sim.sequencer import Sequencer
 
@@ -23,4 +23,5 @@ class Askew(Sequencer):
         decision = super()._decision(index)
         if self._config.me != 2:
             return decision
-        return Decide(id=decision.id, payload=decision.payload, order=index + 1 if index % 2 else index - 1)
+        other = index + 1 if index % 2 else index - 1
+        return Decide(id=index_id(other), payload=decision.payload, order=other)

@@ -27,17 +27,11 @@ class NoProtocol(Protocol):
     def recall(self, id_: InstanceId) -> None:
         return None
 
-    def memory(self, low_watermark: Order, executed: Frontier) -> bytes:
-        return b""
-
     def status(self) -> Mapping[str, object]:
         return {}
 
     def why_not_ready(self) -> str:
         return "it does not vote"
-
-    def digest(self) -> bytes:
-        return b""
 
 
 class Position:

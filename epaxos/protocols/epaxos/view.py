@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from epaxos.command import Batch
 from epaxos.ids import InstanceId
@@ -14,7 +14,7 @@ from epaxos.protocols.epaxos.kinds import members
 from epaxos.protocols.epaxos.messages import CommitQuery, Recover
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.interface import LogView, Protocol
-from epaxos.protocols.view import Action, Cell, Row, Words
+from epaxos.protocols.view import Action, Cell, Row, View, Words
 
 
 def _epaxos(protocol: Protocol) -> EPaxos:
@@ -68,11 +68,11 @@ def _about(message: Any) -> InstanceId:
     return id_
 
 
-class EPaxosView:
+class EPaxosView(View):
     """`epaxos.protocols.view.View` for EPaxos."""
 
-    lanes: Final = True
-    actions: Final[Mapping[str, Action]] = {
+    lanes = True
+    actions: ClassVar[Mapping[str, Action]] = {
         "recover": Action(begin=_recover, time_out=_evidence_timed_out),
         "recover-early": Action(begin=partial(_recover, early=True), time_out=_evidence_timed_out),
     }

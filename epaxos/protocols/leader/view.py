@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import abc
 from collections.abc import Iterator, Mapping
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, NamedTuple
 
-from epaxos.command import Batch, Payload
+from epaxos.command import Payload
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import TABLE, Message
-from epaxos.protocols.interface import LogView, Protocol
+from epaxos.protocols.interface import LogView, Protocol, index_id
 from epaxos.protocols.leader.entries import Entries, Log, load_base, load_entry
-from epaxos.protocols.leader.member import Member, Role, index_id
+from epaxos.protocols.leader.member import Member, Role
 from epaxos.protocols.leader.messages import Forward
 from epaxos.protocols.leader.protocol import LeaderProtocol
-from epaxos.protocols.view import Action, Cell, Row, Words
+from epaxos.protocols.view import Cell, Row, View, Words
 
 
 class Leads(NamedTuple):
@@ -38,12 +38,9 @@ class Holds(NamedTuple):
     """False for a hint: these entries may differ from the leader's, and may be replaced."""
 
 
-class LeaderView(abc.ABC):
+class LeaderView(View, abc.ABC):
     """The `View` of a protocol with a leader. The simulator also reads `term`, `durable` and `copies` of its status."""
 
-    lanes: Final = False
-    actions: Final[Mapping[str, Action]] = {}
-    """There are no actions: a scenario begins an election with the timer of that name."""
     TERM: ClassVar[str]
     ROLES: ClassVar[Mapping[Role, str]]
     """The protocol's roles, and its words for them."""
@@ -99,10 +96,6 @@ class LeaderView(abc.ABC):
     def phase(self, protocol: Protocol, message: Message) -> str:
         """Return the role of the replica."""
         return self.ROLES[_state(protocol).role]
-
-    def carried(self, protocol: Protocol) -> Iterator[tuple[InstanceId, Batch]]:
-        """Yield nothing: another batch may replace the one at an index."""
-        return iter(())
 
     def stored_entry(self, log: LogView, index: int) -> tuple[int, Payload] | None:
         """Return the term that first proposed an entry on a disk, and its payload."""
