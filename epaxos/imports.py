@@ -1,4 +1,4 @@
-"""How public names are found: on first use, and by the module paths of released versions."""
+"""How public names are found: on first use, by entry points, and by the module paths of released versions."""
 
 from __future__ import annotations
 
@@ -23,6 +23,13 @@ MOVED: Final = {
     "epaxos.testing.writing": "epaxos.testing.scenarios.writing",
 }
 """Released path -> the path today."""
+
+
+def entry_points(group: str) -> list[tuple[str, str]]:
+    """Return the name and the `module:name` of each entry point of installed packages in a group, sorted."""
+    from importlib import metadata  # it takes several milliseconds
+
+    return sorted({(point.name, point.value) for point in metadata.entry_points(group=group)})
 
 
 def resolve(path: str) -> Any:

@@ -10,8 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.engine.submission import Limits
-from epaxos.errors import ConfigError
-from epaxos.protocols.registry import EPAXOS, PROTOCOLS, ProtocolSpec, chosen, spec_of
+from epaxos.protocols.registry import EPAXOS, ProtocolSpec, chosen, spec_of
 
 CLASSIC: Final = "classic"
 """The name of EPaxos as published, without scheduled batches."""
@@ -26,9 +25,6 @@ TUNING_WORDS: Final = ", ".join(f"limits.{name} = {value}" for name, value in TU
 def with_classic(text: str) -> tuple[str, ...]:
     """Return the systems in a list with commas: protocols, `all` of them, and `classic`. Raises ConfigError."""
     words = [word.strip() for word in text.split(",")]
-    known = (CLASSIC, *PROTOCOLS, "all")
-    if unknown := [word for word in words if word not in known]:
-        raise ConfigError(f"protocol {unknown[0]!r} is unknown: choose from {', '.join(known)}")
     return tuple(dict.fromkeys(name for word in words for name in ([word] if word == CLASSIC else chosen(word))))
 
 

@@ -21,7 +21,7 @@ from epaxos.errors import MachineError, StorageError
 from epaxos.ids import PeerId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.protocols.interface import LogView, Now
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file
@@ -49,8 +49,8 @@ class _Contents:
             epochs += [each.configuration for each in stored_epochs(log)]
         self.current = epochs[-1]
         """The last epoch that the replica entered. The identity has only what its first file said."""
-        self._view = PROTOCOLS[self.current.protocol].view()
-        self._kinds = {each.epoch: {**PREFIXES, **PROTOCOLS[each.protocol].prefixes} for each in epochs}
+        self._view = spec_of(self.current.protocol).view()
+        self._kinds = {each.epoch: {**PREFIXES, **spec_of(each.protocol).prefixes} for each in epochs}
         self.counts: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
         self.last: dict[str, int] = {}

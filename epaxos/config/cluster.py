@@ -35,7 +35,7 @@ from epaxos.config.toml_lines import KeyPath, key_lines
 from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId
 from epaxos.packing import SECRET_BYTES
-from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS, installed, offered
 from epaxos.quorums import MAX_REPLICAS
 
 NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -176,10 +176,9 @@ class Config:
             raise BadValue(("cluster",), self.cluster, _NAME_ALLOWED)
         if self.cluster_id and not NAME.fullmatch(self.cluster_id):
             raise BadValue(("cluster_id",), self.cluster_id, "the id that `epaxos members --toml` prints")
-        if self.protocol not in PROTOCOLS:
-            raise BadValue(
-                ("protocol",), self.protocol, f"one of: {', '.join(PROTOCOLS)} (others are not in this release)"
-            )
+        if self.protocol not in PROTOCOLS and self.protocol not in offered():
+            allowed = f"one of: {', '.join(installed())}. Another one is not installed here: install its package"
+            raise BadValue(("protocol",), self.protocol, allowed)
         is_partial = self.is_pinned or self.is_of_endpoints
         if not (is_partial and self.replicas) and not 1 <= len(self.voters) <= MAX_REPLICAS:
             beside = " beside its read replicas" if len(self.voters) < self.n else ""

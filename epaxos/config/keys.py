@@ -46,7 +46,7 @@ _KEYS: Final = (
     ),
     KeyDoc(
         "protocol",
-        " or ".join(f'"{name}"' for name in PROTOCOLS),
+        ", ".join(f'"{name}"' for name in PROTOCOLS) + ", or one that a package offers",
         '"epaxos"',
         "the protocol of a new cluster; `epaxos protocol` switches a running one",
     ),

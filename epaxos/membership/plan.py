@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from epaxos.config import nearest
 from epaxos.errors import ConfigError
 from epaxos.membership.lease_change import VERBS, LeaseChange
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import installed
 from epaxos.quorums import MAX_REPLICAS, commit_options
 
 TIMEOUT_S: Final = 3600.0
@@ -69,8 +69,8 @@ class Plan(NamedTuple):
 
     def check(self, voters: Sequence[str]) -> None:
         """Raise ConfigError unless the plan fits a cluster with these voters."""
-        if self.protocol is not None and self.protocol not in PROTOCOLS:
-            raise ConfigError(f"no protocol {self.protocol!r}{nearest(str(self.protocol), PROTOCOLS)}")
+        if self.protocol is not None and self.protocol not in installed():
+            raise ConfigError(f"no protocol {self.protocol!r} is installed{nearest(str(self.protocol), installed())}")
         for names in (self.add, self.remove):
             if not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
                 raise ConfigError(f"name each replica once, not {', '.join(map(repr, names))}")
@@ -87,7 +87,7 @@ class Plan(NamedTuple):
 
     def options(self, n: int) -> bytes | None:
         """Return the protocol's options for `n` voters, or None if the plan sets none. Raises ConfigError."""
-        flexible, sizes = [name for name, spec in PROTOCOLS.items() if spec.is_flexible], commit_options(n)
+        flexible, sizes = [name for name, spec in installed().items() if spec.is_flexible], commit_options(n)
         if self.quorum is None:
             return b"" if self.protocol in flexible else None
         if self.protocol not in flexible:

@@ -1,12 +1,17 @@
-"""The protocols, each declared by one `ProtocolSpec`. Other modules ask the spec and never branch on a name."""
+"""The protocols, each declared by one `ProtocolSpec`. Other modules ask the spec and never branch on a name.
+
+`PROTOCOLS` has those that are built in. A package offers another one as an entry point of the group `GROUP`.
+"""
 
 from __future__ import annotations
 
+import functools
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from epaxos.errors import ConfigError
-from epaxos.imports import resolve
+from epaxos.imports import entry_points, resolve
 from epaxos.quorums import Flexible, flexible, quorums
 
 if TYPE_CHECKING:
@@ -27,16 +32,16 @@ class ProtocolSpec(NamedTuple):
     name: str
     """The value of `protocol` in `cluster.toml`."""
     protocol_class: str
-    executor_class: str
-    view_class: str
-    has_leader: bool
-    commit_quorum: Callable[[int], int]
+    executor_class: str = "epaxos.execution.total:TotalExecutor"
+    view_class: str = "epaxos.protocols.view:View"
+    has_leader: bool = False
+    commit_quorum: Callable[[int], int] = lambda n: quorums(n).majority
     """Maps a cluster size to the replicas that a commit without conflicts waits for, coordinator or leader included."""
-    codes: Collection[int]
+    codes: Collection[int] = ()
     """The codes reserved for its messages. 36 to 39 are those of `protocols/leader`; the engine's begin at 192."""
-    prefixes: Mapping[bytes, str]
+    prefixes: Mapping[bytes, str] = {}
     """Maps the first letter of its record keys to their contents. `storage.prefixes` has the letters that are taken."""
-    seeds: Mapping[int, int]
+    seeds: Mapping[int, int] = {}
     """Maps a cluster size to its share of the simulator's seeds. Without any, the protocol runs only if it is named."""
     contended: str = ""
     """If conflicts cost time: the name of a function from round trips to (fixed quorum, hot-key latencies)."""
@@ -46,6 +51,18 @@ class ProtocolSpec(NamedTuple):
     """True if its options are `quorums.commit_options`."""
     core: str = ""
     """If its options name a *fixed quorum*, the majority that decides hot keys: the function that reads its bitmap."""
+    title: str = ""
+    """Its name in sentences, if that is not `name`."""
+    latency: Literal["nearest quorum", "through the leader"] | None = None
+    """The model of a commit without conflicts: a round trip to the nearest commit quorum, from the client's replica or
+    from the leader. Without a model, no tool prints a bound or plans a placement."""
+    invariants: Sequence[str] = ()
+    """The modules or packages with the invariants that the simulator checks for this protocol alone."""
+
+    @property
+    def is_built_in(self) -> bool:
+        """False for the protocol of another package."""
+        return self.protocol_class.startswith("epaxos.")
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""
@@ -78,29 +95,33 @@ class ProtocolSpec(NamedTuple):
         return {code: TABLE[code] for code in sorted(TABLE) if code in self.codes or code >= FIRST_HINT}
 
 
+_INVARIANTS: Final = "epaxos.testing.invariants"
 EPAXOS: Final = ProtocolSpec(
     name="epaxos",
     protocol_class="epaxos.protocols.epaxos.protocol:EPaxos",
     executor_class="epaxos.execution.graph:GraphExecutor",
     view_class="epaxos.protocols.epaxos.view:EPaxosView",
-    has_leader=False,
     commit_quorum=lambda n: quorums(n).fast,
     contended="epaxos.protocols.epaxos.fixed_quorum:contended",
     core="epaxos.protocols.epaxos.kinds:fixed_quorum_of",
     codes=range(1, 32),
     prefixes={b"i": "instances", b"c": "batches", b"f": "what was forgotten", b"l": "reserved slots"},
     seeds={5: 7, 3: 14, 7: 1},
+    title="EPaxos",
+    latency="nearest quorum",
+    invariants=(f"{_INVARIANTS}.epaxos",),
 )
 RAFT: Final = ProtocolSpec(
     name="raft",
     protocol_class="epaxos.protocols.raft.protocol:Raft",
-    executor_class="epaxos.execution.total:TotalExecutor",
     view_class="epaxos.protocols.raft.view:RaftView",
     has_leader=True,
-    commit_quorum=lambda n: quorums(n).majority,
     codes=range(32, 64),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "term and vote"},
     seeds={5: 3, 3: 3},
+    title="Raft",
+    latency="through the leader",
+    invariants=(f"{_INVARIANTS}.leader", f"{_INVARIANTS}.raft"),
 )
 _OF_LEADERS: Final = range(36, 40)
 PAXOS: Final = RAFT._replace(
@@ -110,6 +131,8 @@ PAXOS: Final = RAFT._replace(
     codes=(*_OF_LEADERS, *range(64, 80)),
     prefixes={b"f": "begin of the log", b"l": "votes", b"t": "promise"},
     seeds={5: 3, 4: 1, 3: 1},
+    title="Multi-Paxos",
+    invariants=(f"{_INVARIANTS}.leader", f"{_INVARIANTS}.paxos"),
     since=3,
     is_flexible=True,
 )
@@ -120,6 +143,8 @@ VR: Final = RAFT._replace(
     codes=(*_OF_LEADERS, *range(80, 96)),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "view", b"h": "last normal view"},
     seeds={5: 1, 3: 3},
+    title="VR",
+    invariants=(f"{_INVARIANTS}.leader", f"{_INVARIANTS}.vr"),
     since=3,
 )
 ZAB: Final = RAFT._replace(
@@ -129,6 +154,8 @@ ZAB: Final = RAFT._replace(
     codes=(*_OF_LEADERS, *range(96, 112)),
     prefixes={b"f": "begin of the log", b"l": "entries", b"t": "accepted epoch", b"h": "current epoch"},
     seeds={5: 1, 3: 2},
+    title="Zab",
+    invariants=(f"{_INVARIANTS}.leader", f"{_INVARIANTS}.zab"),
     since=3,
 )
 
@@ -136,21 +163,100 @@ PROTOCOLS: Final = {spec.name: spec for spec in (EPAXOS, RAFT, PAXOS, VR, ZAB)}
 DEFAULT_PROTOCOL: Final = EPAXOS.name
 BASELINES: Final = (EPAXOS.name, RAFT.name)
 """One protocol without a leader and one with. Comparisons take these unless they are told otherwise."""
+GROUP: Final = "epaxos.protocols"
+FREE_CODES: Final = range(112, 192)
+"""The message codes that are left to packages."""
+
+
+@functools.cache
+def offered() -> Mapping[str, ProtocolSpec | str]:
+    """Return the spec of each protocol that a package offers, or the reason why it is refused.
+
+    The search takes about 12 ms, so clients of the built-in protocols never make it. A faulty package only fails the
+    commands that ask for its protocol.
+    """
+    from epaxos.messages import TABLE
+
+    found: dict[str, ProtocolSpec | str] = {}
+    for name, path in entry_points(GROUP):
+        others = [*PROTOCOLS.values(), *(each for each in found.values() if not isinstance(each, str))]
+        before = set(TABLE)
+        try:
+            spec = found[name] = _checked(name, resolve(path), others)
+            for code in _foreign_codes() - before - {*spec.codes}:
+                raise ConfigError(f"its message {TABLE[code].__name__} has the code {code}, which it does not declare")
+        except Exception as error:  # noqa: BLE001 (the import runs code of the package)
+            cause = error if isinstance(error, ConfigError) else f"{type(error).__name__}: {error}"
+            found[name] = f"protocol {name!r} of {path} is refused: {cause}"
+            for code in _foreign_codes() - before:  # it may belong to a protocol that is not imported yet
+                del TABLE[code]
+    return found
+
+
+def _foreign_codes() -> set[int]:
+    from epaxos.messages import TABLE
+
+    return {code for code, kind in TABLE.items() if not kind.__module__.startswith("epaxos.")}
+
+
+def _checked(name: str, spec: object, others: Sequence[ProtocolSpec]) -> ProtocolSpec:
+    """Return the spec of an entry point, with its code imported. Raises ConfigError if it cannot run beside others."""
+    from epaxos.storage.prefixes import PREFIXES
+
+    if not isinstance(spec, ProtocolSpec) or spec.name != name:
+        raise ConfigError(f"the entry point must be a ProtocolSpec with the name {name!r}")
+    if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name) or name in ("all", "classic", "etcd"):
+        raise ConfigError("a name has at most 32 small letters, digits and hyphens, and is not all, classic or etcd")
+    for other in others:
+        if other.name == name:
+            raise ConfigError("another protocol has that name: rename or uninstall one")
+        if taken := {*other.codes} & {*spec.codes}:
+            raise ConfigError(f"{other.name} has the message code {min(taken)}: choose other codes, or uninstall one")
+    if not {*spec.codes} <= {*FREE_CODES}:
+        raise ConfigError(f"its message codes must lie between {FREE_CODES[0]} and {FREE_CODES[-1]}")
+    for prefix in spec.prefixes:
+        if prefix in PREFIXES or not re.fullmatch(rb"[a-z]", prefix):
+            taken_letters = b" ".join(PREFIXES).decode()
+            raise ConfigError(f"the prefix {prefix!r} is taken or no small letter: the engine has {taken_letters}")
+    if spec.latency == "through the leader" and not spec.has_leader:
+        raise ConfigError("a latency through the leader needs has_leader")
+    for path in (spec.protocol_class, spec.executor_class, spec.view_class):
+        resolve(path)
+    return spec
+
+
+def installed() -> dict[str, ProtocolSpec]:
+    """Return all protocols that can run here, by name."""
+    return {**PROTOCOLS, **{name: spec for name, spec in offered().items() if not isinstance(spec, str)}}
+
+
+def drawn() -> list[str]:
+    """Return the protocols that the simulator may choose by itself: those with a share of the seeds."""
+    return [name for name, spec in installed().items() if spec.seeds]
 
 
 def spec_of(name: str) -> ProtocolSpec:
-    """Return the protocol of that name. Raises ConfigError for an unknown one."""
-    if name not in PROTOCOLS:
+    """Return the protocol of that name. Raises ConfigError for one that is not installed, or is refused."""
+    spec = PROTOCOLS.get(name) or offered().get(name)
+    if spec is None:
         raise ConfigError(
-            f"protocol {name!r} is unknown; this release has {', '.join(sorted(PROTOCOLS))}. "
-            "Choose one of them, or install a newer release"
+            f"protocol {name!r} is not installed here; there are {', '.join(installed())}. "
+            "Choose one of them, or install the package or the release that has it"
         )
-    return PROTOCOLS[name]
+    if isinstance(spec, str):
+        raise ConfigError(spec)
+    return spec
+
+
+def title_of(name: str) -> str:
+    """Return the name of a protocol in sentences. A stored result may be of one that is not installed here."""
+    spec = PROTOCOLS.get(name) or installed().get(name)
+    return spec.title if spec and spec.title else name
 
 
 def chosen(text: str) -> tuple[str, ...]:
-    """Return the protocols in a list with commas, or every one for "all". Raises ConfigError for an unknown name."""
-    names = PROTOCOLS if text == "all" else text.split(",")
+    """Return the protocols in a list with commas, or every one for "all". Raises as `spec_of`."""
+    names = [*PROTOCOLS, *offered()] if text == "all" else text.split(",")
     return tuple(dict.fromkeys(spec_of(name.strip()).name for name in names))
 
 
@@ -160,5 +266,5 @@ def build(name: str, config: ProtocolConfig, rng: Random, log: LogView) -> tuple
 
 
 def all_messages() -> dict[int, type[Message]]:
-    """Return the messages of all protocols and of the engine, in the order of their codes."""
+    """Return the messages of the built-in protocols and of the engine, in the order of their codes."""
     return dict(sorted({each for spec in PROTOCOLS.values() for each in spec.messages().items()}))

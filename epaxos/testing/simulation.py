@@ -18,7 +18,7 @@ from epaxos.command import READ, Command, Entry
 from epaxos.errors import MachineError
 from epaxos.machines.interface import StateMachine
 from epaxos.machines.opaque import OPAQUE_OP, OpaqueMachine, opaque_command
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import installed
 from epaxos.testing.checkers.record import Form, OnePart, Part, Violation
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.machines import (
@@ -86,8 +86,8 @@ def simulate(
     left_out = frozenset(without)
     if unknown := sorted(left_out - set(KINDS)):
         raise ValueError(f"no such kind of fault: {', '.join(unknown)}; there are {', '.join(KINDS)}")
-    if protocol not in PROTOCOLS:
-        raise ValueError(f"no such protocol: {protocol}; there are {', '.join(PROTOCOLS)}")
+    if protocol not in installed():
+        raise ValueError(f"no such protocol: {protocol}; there are {', '.join(installed())}")
     total = Simulated()
     for each in (seed,) if seeds is None else seeds:
         run_one = _OneSeed(machine, commands, each, invariant, elsewhere=not total.seeds)

@@ -76,7 +76,7 @@ def test_each_disk_is_a_cell_whose_writes_wait_for_its_syncs_and_stalls() -> Non
         ("--backend virtual --links ''", "write conditions such as"),
         ("--backend virtual --links slow", "'slow' is no property"),
         ("--backend virtual --links 'CA cut'", "as in 'CA-VA delay=80ms loss=2%' or 'CA>VA cut'"),
-        ("--backend virtual --protocols clasic", "'clasic' is unknown: choose from classic, epaxos, "),
+        ("--backend virtual --protocols clasic", "'clasic' is not installed here; there are epaxos, "),
         ("--backend virtual --links 'CA-VA cut=no'", "without a value"),
         ("--backend virtual --links 'CA-JP cut' --sites CA,VA,IR", "has no site 'JP'"),
     ],

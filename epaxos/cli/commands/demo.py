@@ -5,16 +5,17 @@ from __future__ import annotations
 import click
 
 from epaxos.cli.options import json_option
-from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS
+from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS, spec_of
 from epaxos.terminal.amount import PERCENT, POSITIVE
 from epaxos.terminal.console import Console
+from epaxos.terminal.open_choice import OpenChoice
 
 
 @click.command()
 @click.option("--matrix", default="gryff5", show_default=True, help="Round trips: a built-in matrix, or a file.")
 @click.option("--sites", default="", metavar="A,B,…", help="Only these sites of the matrix, in this order.")
 @click.option(
-    "--protocol", type=click.Choice(list(PROTOCOLS)), default=DEFAULT_PROTOCOL, show_default=True, help="The protocol."
+    "--protocol", type=OpenChoice(PROTOCOLS, spec_of), default=DEFAULT_PROTOCOL, show_default=True, help="The protocol."
 )
 @click.option("--seconds", type=POSITIVE, default=48.0, show_default=True, help="How long to measure.")
 @click.option(

@@ -9,9 +9,10 @@ import click
 
 from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
 from epaxos.membership.plan import TIMEOUT_S, Plan
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.terminal.amount import POSITIVE
 from epaxos.terminal.console import Commands, Console
+from epaxos.terminal.open_choice import OpenChoice
 
 timeout_option = click.option(
     "--timeout",
@@ -120,7 +121,7 @@ def replace(name: str, successor: str | None, **options: Any) -> None:
 
 
 @click.command()
-@click.argument("name", type=click.Choice(list(PROTOCOLS)))
+@click.argument("name", type=OpenChoice(PROTOCOLS, spec_of))
 @click.option(
     "--commit-quorum",
     type=int,

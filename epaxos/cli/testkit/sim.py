@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
-from epaxos.errors import ConfigError
 from epaxos.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.from_seed import as_scenario
-from epaxos.testing.sim.faults import KINDS
 from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, play_of, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import Shrunk, shrink
+from epaxos.testing.sim.stages import kinds_of
 from epaxos.testing.sim.summary import Summary
 from epaxos.testing.sim.world import Play
 
@@ -20,13 +19,20 @@ _AS_FILE: Final = "as a scenario file (see tests/scenarios/writing.md):"
 
 
 def many(
-    seeds: Sequence[int], *, protocol: str | None, n: int | None, load: str | None, jobs: int, console: Console
+    seeds: Sequence[int],
+    *,
+    protocol: str | None,
+    n: int | None,
+    load: str | None,
+    without: Sequence[str] = (),
+    jobs: int,
+    console: Console,
 ) -> int:
     """Run all seeds and print a summary. Violations are shown as they are found. An interrupt ends with a summary."""
     summary = Summary()
     jobs = max(1, min(jobs, len(seeds) // SEEDS_A_JOB))
     with console.until_interrupted():
-        for result in run_seeds(seeds, protocol=protocol, n=n, load=load, jobs=jobs):
+        for result in run_seeds(seeds, protocol=protocol, n=n, load=load, without=kinds_of(without), jobs=jobs):
             summary.add(result)
             for violation in result.violations:
                 console.say(f"seed {result.seed}: {violation}")
@@ -52,9 +58,7 @@ def one(
 
     Raises ConfigError for an unknown kind of fault.
     """
-    unknown = [kind for kind in without if kind not in KINDS]
-    if unknown:
-        raise ConfigError(f"no kind of fault {', '.join(unknown)}; there are {', '.join(KINDS)}")
+    without = kinds_of(without)
     sink = console.say if trace else None
     chosen = setting(seed, protocol, n)
     play = play_of(seed, load)

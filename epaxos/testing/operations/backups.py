@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from epaxos.config import Config
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import drawn
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import mishaps, objects
 from epaxos.testing.operations.accidents import accident
@@ -140,7 +140,7 @@ async def restore(world: World) -> None:
         return
     old, (path, items) = world.cluster, world.backups[-1]
     world.mend(world.troubles)
-    world.protocol = world.rng.choice(list(PROTOCOLS))
+    world.protocol = world.rng.choice(drawn())
     hosts = (world.rng.random() < 0.6 and old.voters) or [world.new_host() for _ in range(world.rng.choice([1, 3]))]
     first, data = world.rng.choice(hosts), world.new_path("restored")
     FILE.write_text(world.config(hosts, old.id))

@@ -13,7 +13,7 @@ import trio
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.membership.plan import Plan
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import drawn, spec_of
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from epaxos.testing.operations import mishaps
 from epaxos.testing.operations.accidents import accident
@@ -68,8 +68,8 @@ async def replace(world: World) -> None:
 
 async def switch(world: World) -> None:
     """Switch the protocol, sometimes to flexible quorums."""
-    protocol, n = world.rng.choice(list(PROTOCOLS)), len(world.cluster.names)
-    quorum = 2 if PROTOCOLS[protocol].is_flexible and n >= 4 and world.rng.random() < 0.7 else None
+    protocol, n = world.rng.choice(drawn()), len(world.cluster.names)
+    quorum = 2 if spec_of(protocol).is_flexible and n >= 4 and world.rng.random() < 0.7 else None
     words = ["protocol", protocol, *(("--commit-quorum", quorum) if quorum else ())]
     await _change(world, Plan(protocol=protocol, quorum=quorum), words)
 
@@ -81,7 +81,7 @@ async def race(world: World) -> None:
         return
     names = rng.choices(cluster.names, k=2 if len(cluster.names) > 2 else len(cluster.names) - 1)
     lines = [(Plan(remove=(name,)), ["members", "remove", name]) for name in names]
-    lines += [(Plan(protocol=name), ["protocol", name]) for name in rng.sample(list(PROTOCOLS), 2)]
+    lines += [(Plan(protocol=name), ["protocol", name]) for name in rng.sample(drawn(), 2)]
     ended: list[tuple[Plan, Process]] = []
 
     async def run(plan: Plan, words: Sequence[object]) -> None:

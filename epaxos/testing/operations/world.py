@@ -19,7 +19,7 @@ import trio
 from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import EpaxosError
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import drawn
 from epaxos.testing.operations import objects
 from epaxos.testing.operations.cluster import Cluster
 from epaxos.testing.operations.commands import Program, execute
@@ -88,7 +88,7 @@ class World:
         """The backup files, each with its items."""
         self.old_copies: list[Path] = []
         """Copies of data directories of the cluster, whose replicas have run since."""
-        self.protocol = rng.choice(list(PROTOCOLS))
+        self.protocol = rng.choice(drawn())
         """The protocol in new files."""
         self.has_password = rng.random() < 0.4
         self.features: list[Feature] = []

@@ -18,7 +18,7 @@ from epaxos.errors import Rejected
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Heard, PeerDown, PeerUp, Protocol, Rtt, Timer
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import installed
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, LETTERS, RETRY_US, SECRET, InFlightMessage
@@ -595,8 +595,8 @@ def begin(words: Sequence[str]) -> Narrator:
     if unknown or len(numbers) != 1 or not numbers[0].isdecimal() or not 1 <= int(numbers[0]) <= MAX_REPLICAS:
         raise ScenarioError(f"{CLUSTER.words}: {CLUSTER.about}")
     protocol = options.get("protocol", "epaxos")
-    if protocol not in PROTOCOLS:
-        raise ScenarioError(f"protocol={protocol} is unknown; there are {', '.join(PROTOCOLS)}")
+    if protocol not in installed():
+        raise ScenarioError(f"protocol={protocol} is unknown; there are {', '.join(installed())}")
     limits = {limit: _limit(limit, options[limit]) if limit in options else usual for limit, usual in _LIMITS.items()}
     settings: dict[str, Any] = {"n": int(numbers[0]), **{word: word in words for word in SWITCHES}, **limits}
     if "chance" in options:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from epaxos._version import VERSION
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.testing import events
 from epaxos.testing.checkers.record import Violation
 from epaxos.testing.events import Event
@@ -83,7 +83,7 @@ def tape(
         "eager": swarm.eager,
         "unlinked": True,
         "chance": seed,
-        "options": faults.options(Forks(seed)["options"], PROTOCOLS[protocol], n, swarm.kinds),
+        "options": faults.options(Forks(seed)["options"], spec_of(protocol), n, swarm.kinds),
         **swarm.limits.numbers(),
     }
     held: list[events.Event] = [*map(events.HoldDisk, range(n)), *map(events.HoldTurns, range(n))]

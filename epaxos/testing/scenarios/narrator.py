@@ -16,7 +16,7 @@ from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import ENGINE_CODES
 from epaxos.packing import unpack_commands
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.protocols.view import Row, View
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Site, Waiter
@@ -121,7 +121,7 @@ class Narrator:
     def __init__(self, n: int, *, protocol: str = "epaxos", **settings: Any) -> None:
         """`settings` are those of `ByHand`. Raises ConfigError for a protocol that is not in the registry."""
         self.cluster = Mortal(n, protocol=protocol, **settings)
-        self.view = PROTOCOLS[protocol].view()
+        self.view = spec_of(protocol).view()
         self.words = Namer(lanes=self.view.lanes)
         self.submissions: dict[str, Submission] = {}
         self.sessions: dict[str, tuple[SessionId, bool]] = {}
@@ -237,7 +237,7 @@ class Narrator:
         return site.engine.epoch_log.current.votes and not site.engine.epoch
 
     def _view_of(self, epoch: int) -> View:
-        return PROTOCOLS[self.cluster.configurations[epoch].protocol].view() if epoch else self.view
+        return spec_of(self.cluster.configurations[epoch].protocol).view() if epoch else self.view
 
     def words_of(self, epoch: int) -> Namer:
         """Return the names of an epoch."""

@@ -21,7 +21,7 @@ from epaxos.ids import ReplicaId
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
 from epaxos.protocols.interface import Heard, PeerDown, PeerUp, Receive, Rtt
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.testing import events
 from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Waiter
 from epaxos.testing.checkers.kv_model import KvModel
@@ -136,7 +136,7 @@ class Rehearsal:
 
     def __init__(self, script: Script, kinds: Sequence[type[Invariant]]) -> None:
         self._script = script
-        self.record = Record(KvModel(), script.keys, script.settings["window"], PROTOCOLS[script.settings["protocol"]])
+        self.record = Record(KvModel(), script.keys, script.settings["window"], spec_of(script.settings["protocol"]))
         self.watch = Watch(self.record, kinds)
         self._ticks = 0
         self._calls: dict[int, Call] = {}

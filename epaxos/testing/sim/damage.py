@@ -17,7 +17,7 @@ from epaxos.engine.epochs.record_keys import STAGED, pulled_scc
 from epaxos.engine.snapshot.store import snapshot_of
 from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.excuses import Excuse
@@ -164,7 +164,7 @@ class Damage:
         oldest = min(node.engine.epoch for node in cluster.nodes if node.me in voters and node not in silent)
         return all(
             sum(node.me in epoch.lanes and node not in without for node in cluster.nodes)
-            >= max(PROTOCOLS[epoch.configuration.protocol].quorums(epoch.configuration.n, epoch.configuration.options))
+            >= max(spec_of(epoch.configuration.protocol).quorums(epoch.configuration.n, epoch.configuration.options))
             for number, epoch in cluster.epochs.items()
             if number >= oldest
         )

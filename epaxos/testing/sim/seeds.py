@@ -6,19 +6,22 @@ import gc
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
 from epaxos._version import VERSION
 from epaxos.command import NOP
-from epaxos.protocols.registry import PROTOCOLS, Factory
+from epaxos.protocols.interface import Duty
+from epaxos.protocols.registry import Factory, installed, spec_of
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
 from epaxos.testing.excuses import Excuse
+from epaxos.testing.invariants.common.duties import duties_behind
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
+from epaxos.testing.sim.stages import names_of
 from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Sink, Trace
 from epaxos.testing.sim.workers import as_ready
@@ -26,6 +29,8 @@ from epaxos.testing.sim.world import KV, Play, World
 
 SEEDS_A_JOB: Final = 4
 """The fewest seeds that are worth the start of a process."""
+REPEATED_EVERY: Final = 20
+"""One in so many seeds of a package's protocol runs twice, to check that it is pure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +115,7 @@ def run_seed(
     without = tuple(without)
     begun = time.process_time()
     trace = Trace(sink)
-    build, spec = (PROTOCOLS[protocol].build, PROTOCOLS[protocol]) if isinstance(protocol, str) else (protocol, None)
+    build, spec = (spec_of(protocol).build, spec_of(protocol)) if isinstance(protocol, str) else (protocol, None)
     world = World(seed, build, n=n, play=play, without=frozenset(without), trace=trace, spec=spec, tape=tape)
     if commands is not None:
         world.clients.limit(commands)
@@ -120,7 +125,9 @@ def run_seed(
             world.run()
     except Violation as violation:
         replay = replay_with(seed, protocol, n, play, without=without, commands=commands)
-        violations = (f"{violation}\nreplay with: {replay} --trace (epaxos {VERSION})",)
+        duties = duties_behind(violation) if spec and not spec.is_built_in else ()
+        hints = "".join(f"\nsee {duty}" for duty in duties)
+        violations = (f"{violation}{hints}\nreplay with: {replay} --trace (epaxos {VERSION})",)
         trace.line(f"{world.now_us} {violation.invariant}")
     outcomes = Counter(call.outcome.value for call in world.record.calls)
     return SeedResult(
@@ -168,7 +175,7 @@ def replay_with(
         words.append(f"--load {play.name}")
     words.append(f"--replicas {n}")
     left_out = dict.fromkeys((*without, *(() if play.changes else sorted(faults.CHANGES))))
-    words += (f"--without {kind}" for kind in left_out)
+    words += (f"--without {kind}" for kind in names_of(left_out))
     if commands is not None:
         words.append(f"--commands {commands}")
     return " ".join(words)
@@ -185,7 +192,7 @@ class Setting(NamedTuple):
 
 
 MIX: Final = tuple(
-    Setting(name, n) for name, spec in PROTOCOLS.items() for n, share in spec.seeds.items() for _ in range(share)
+    Setting(name, n) for name, spec in installed().items() for n, share in spec.seeds.items() for _ in range(share)
 )
 """The settings that consecutive seeds run, unless a caller decides otherwise.
 
@@ -205,10 +212,16 @@ def play_of(seed: int, load: str | None = None) -> Play:
 
 
 def run_seeds(
-    seeds: Iterable[int], *, protocol: str | None = None, n: int | None = None, load: str | None = None, jobs: int = 1
+    seeds: Iterable[int],
+    *,
+    protocol: str | None = None,
+    n: int | None = None,
+    load: str | None = None,
+    without: Iterable[str] = (),
+    jobs: int = 1,
 ) -> Iterator[SeedResult]:
     """Run all seeds in `jobs` processes. With several processes, results come in the order in which they are ready."""
-    run = partial(_run_setting, protocol=protocol, n=n, load=load)
+    run = partial(_run_setting, protocol=protocol, n=n, load=load, without=tuple(without))
     if jobs == 1:
         yield from map(run, seeds)
         return
@@ -226,6 +239,13 @@ def spare_collector() -> None:
     gc.disable()
 
 
-def _run_setting(seed: int, *, protocol: str | None, n: int | None, load: str | None) -> SeedResult:
+def _run_setting(
+    seed: int, *, protocol: str | None, n: int | None, load: str | None, without: tuple[str, ...]
+) -> SeedResult:
     chosen = setting(seed, protocol, n)
-    return run_seed(seed, protocol=chosen.protocol, n=chosen.n, play=play_of(seed, load))
+    run = partial(run_seed, seed, protocol=chosen.protocol, n=chosen.n, without=without)
+    result = run(play=play_of(seed, load))
+    is_repeated = seed % REPEATED_EVERY == 1 and not result.violations and not spec_of(chosen.protocol).is_built_in
+    if is_repeated and run(play=play_of(seed, load)).trace_hash != result.trace_hash:
+        return replace(result, violations=(f"duties: a second run of this seed took another course ({Duty.PURITY})",))
+    return result

@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import installed, spec_of
 from epaxos.protocols.view import Cell
 from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim import faults
@@ -75,14 +75,14 @@ class Summary:
         self.settings[f"{result.protocol} n={result.n}"] += 1
         self.struck.update(result.struck)
         self.excused.update(result.excused)
-        if result.protocol in PROTOCOLS:
+        if result.protocol in installed():
             self.cells.setdefault(result.protocol, Counter()).update(result.cells)
         self.violations += [(result.seed, what) for what in result.violations]
 
     def never_visited(self) -> dict[str, list[str]]:
         """Return, by protocol, the reachable transitions that none of these runs covered."""
         return {
-            protocol: sorted(map(str, PROTOCOLS[protocol].view().cells - visited.keys()))
+            protocol: sorted(map(str, spec_of(protocol).view().cells - visited.keys()))
             for protocol, visited in sorted(self.cells.items())
         }
 
@@ -120,7 +120,7 @@ class Summary:
             f" seeds; voters pulled {self.retired} Stops",
             f"{self.sim_us / 3.6e9:.2f} simulated hours, {speed:.0f} for each hour of computing",
             f"struck: {_listed(self.struck)}",
-            *map(self._covered, sorted(self.cells)),
+            *(self._covered(protocol) for protocol in sorted(self.cells) if spec_of(protocol).view().cells),
         ]
         lines.append(f"excused: {len(+self.excused)} of the {len(Excuse)} outcomes in epaxos.testing.excuses")
         lines += (f"{count:8} {each.label}: {each.value}" for each in Excuse if (count := self.excused[each.label]))
@@ -128,7 +128,7 @@ class Summary:
         return "\n".join(lines)
 
     def _covered(self, protocol: str) -> str:
-        known, never = PROTOCOLS[protocol].view().cells, self.never_visited()[protocol]
+        known, never = spec_of(protocol).view().cells, self.never_visited()[protocol]
         text = f"{protocol}: {len(known) - len(never)} of {len(known)} (phase, message) visited"
         return text + (f"; never: {', '.join(never)}" if never else "")
 

@@ -26,7 +26,7 @@ def test_protocols_share_only_the_codes_of_the_leader_folder() -> None:
 
 
 def test_a_code_that_is_taken_is_refused() -> None:
-    with pytest.raises(AssertionError, match="code 192 is taken"):
+    with pytest.raises(ValueError, match="Second has the code 192, which Kept has taken"):
         message(FIRST_HINT)(type("Second", (Message,), {}))
 
 

@@ -108,7 +108,7 @@ def test_the_bound_is_a_function_of_the_protocol() -> None:
     assert bounds.waits_for("epaxos", matrix, "OR") == (93_000, "VA")
     assert bounds.waits_for("raft", matrix, "OR") == (59_000, "CA")
     for function in (bounds.protocol_us, bounds.waits_for):
-        with pytest.raises(ConfigError, match="protocol 'pbft' is unknown; this release has epaxos, paxos, raft"):
+        with pytest.raises(ConfigError, match="protocol 'pbft' is not installed here; there are epaxos, raft, paxos"):
             function("pbft", matrix, "OR")
 
 

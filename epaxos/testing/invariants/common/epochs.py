@@ -16,7 +16,7 @@ from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
 from epaxos.protocols.interface import Order
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
@@ -79,7 +79,7 @@ class FitQuorum(Invariant):
     def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
         if configuration.cluster_id in self._requests:
             proposer, _, unproven = self._requests.pop(configuration.cluster_id)
-            sizes = PROTOCOLS[configuration.protocol].quorums(configuration.n, configuration.options)
+            sizes = spec_of(configuration.protocol).quorums(configuration.n, configuration.options)
             if configuration.n - len(unproven) < sizes.election:
                 raise self.no(f"{proposer} proposed {configuration.names}, with replicas {sorted(unproven)} unfit")
 
