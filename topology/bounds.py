@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from epaxos.errors import ConfigError
-from epaxos.protocols.registry import spec_of
+from epaxos.protocols.registry import ProtocolSpec, spec_of
 from epaxos.quorums import MAX_REPLICAS, Quorums, quorums
 from epaxos.topology.matrix import Matrix
 
@@ -74,24 +74,35 @@ def mean_us(matrix: Matrix, bound: Callable[[str], int]) -> float:
 
 
 def protocol_us(protocol: str, matrix: Matrix, site: str, leader: str | None = None) -> int:
-    """Return the bound of `protocol` at `site` without conflicts. Raises ConfigError for an unknown protocol.
+    """Return the bound of `protocol` at `site` without conflicts.
 
-    A protocol with a leader is led from `leader`, or from the best-placed site."""
-    spec = spec_of(protocol)
+    A protocol with a leader is led from `leader`, or from the best-placed site. Raises ConfigError for a protocol that
+    is unknown, or has no model of its latency."""
+    spec = modelled(protocol)
     us, other = waits_for(protocol, matrix, site, leader)
-    return us + quorum_edge(matrix, other, spec.commit_quorum(_sizes(matrix).n))[0] if spec.has_leader else us
+    if spec.latency == "nearest quorum":
+        return us
+    return us + quorum_edge(matrix, other, spec.commit_quorum(_sizes(matrix).n))[0]
 
 
 def waits_for(protocol: str, matrix: Matrix, site: str, leader: str | None = None) -> tuple[int, str]:
     """Return the site for whose answer a command at `site` waits, as (round trip in microseconds, name).
 
     It is the leader, or the farthest member of the nearest quorum. `leader` and errors are as for `protocol_us`."""
-    spec = spec_of(protocol)
-    if not spec.has_leader:
+    spec = modelled(protocol)
+    if spec.latency == "nearest quorum":
         return quorum_edge(matrix, site, spec.commit_quorum(_sizes(matrix).n))
     if leader is None:
         leader = min(matrix.sites, key=lambda at: mean_us(matrix, partial(protocol_us, protocol, matrix, leader=at)))
     return matrix.between_us(site, leader), leader
+
+
+def modelled(protocol: str) -> ProtocolSpec:
+    """Return the spec of a protocol. Raises ConfigError unless it has a model of its latency."""
+    spec = spec_of(protocol)
+    if spec.latency is None:
+        raise ConfigError(f"{protocol} has no model of its latency: measure it with `epaxos bench compare`")
+    return spec
 
 
 def _sizes(matrix: Matrix) -> Quorums:

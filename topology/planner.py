@@ -18,6 +18,7 @@ from epaxos.errors import ConfigError
 from epaxos.imports import resolve
 from epaxos.protocols.registry import BASELINES, spec_of
 from epaxos.quorums import MAX_REPLICAS, commit_options, quorums
+from epaxos.topology.bounds import modelled
 from epaxos.topology.matrix import Matrix
 from epaxos.topology.read_replicas import ReadReplicas
 
@@ -137,7 +138,7 @@ class _Search:
     def __init__(
         self, protocol: str, matrix: Matrix, weights: Mapping[str, float], conflict: float, quorum: int | None
     ) -> None:
-        self._spec = spec_of(protocol)
+        self._spec = modelled(protocol)
         self._quorum = quorum
         self._matrix = matrix
         self._sites = sorted(matrix.sites)
@@ -198,7 +199,7 @@ class _Search:
         rtt_us, spec = self._rtt_us, self._spec
         first, majority = self._quorum or spec.commit_quorum(len(replicas)), quorums(len(replicas)).majority
         peers_us = {a: sorted(rtt_us[a][b] for b in replicas) for a in replicas}
-        if not spec.has_leader:
+        if spec.latency == "nearest quorum":
             cold_us, hot_us = ([us[size - 1] for us in peers_us.values()] for size in (first, majority))
             yield self._leaderless(replicas, cold_us, hot_us)
             return

@@ -23,6 +23,7 @@ from epaxos.bench.load import open_loop, pipelined, schedule as load
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
 from epaxos.errors import EpaxosError
+from epaxos.protocols.registry import spec_of
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.topology import bounds
 
@@ -81,6 +82,7 @@ class Cell:
     """The result of one cell."""
 
     sites: tuple[SiteResult, ...]
+    """Each site beside its bound. Empty for a protocol without a model of its latency."""
     leader: str | None
     """The leader, or None if the protocol has none. The bounds of the sites are those under this leader."""
     loaded: Loaded
@@ -93,10 +95,10 @@ class Cell:
 async def run_cell(spec: ClusterSpec, matrix: Matrix, load_: CellLoad, progress: Progress) -> Cell:
     """Start a cluster, load it and stop it. No process of it is left afterwards.
 
-    Raises ConfigError for an unknown protocol, ClusterError if a replica does not start or ends, and CellError if the
-    links are not those of the matrix or the leader changes.
+    Raises ConfigError for a protocol without a bound, ClusterError if a replica does not start or ends, and CellError
+    if the links are not those of the matrix or the leader changes.
     """
-    bounds.protocol_us(spec.protocol, matrix, matrix.sites[0])  # refuses an unknown protocol before anything runs
+    bounds.modelled(spec.protocol)  # refuses before anything runs
     progress(f"starting {len(matrix.sites)} replicas")
     async with local_cluster(spec) as cluster:
         try:
@@ -150,7 +152,8 @@ async def measure(
     if is_clean and await _leader(cluster, matrix) != leader:
         raise CellError("the leader changed during the measurement, so no single bound holds for all of it")
     judged = partial(sites.judge, matrix, cluster.spec.protocol, hot_key=HOT_KEY, leader=leader)
-    results = tuple(judged(site, Measured(links_us[site], loaded.tallies[site], statuses[site])) for site in statuses)
+    bounded = statuses if spec_of(cluster.spec.protocol).latency else ()
+    results = tuple(judged(site, Measured(links_us[site], loaded.tallies[site], statuses[site])) for site in bounded)
     return Cell(sites=results, leader=leader, loaded=loaded, statuses=statuses, before=before)
 
 

@@ -139,8 +139,8 @@ def judge(
         optimum_us=bounds.optimum_us(matrix, site),
         bound_us=bounds.protocol_us(protocol, matrix, site, leader),
         raft_us=bounds.protocol_us("raft", matrix, site),
-        commit_p50_us=_claimed(status["commit_us"], "p50", 0.50),
-        commit_p99_us=_claimed(status["commit_us"], "p99", 0.99),
+        commit_p50_us=claimed(status["commit_us"], "p50", 0.50),
+        commit_p99_us=claimed(status["commit_us"], "p99", 0.99),
         execute_p50_us=percentile(ascending_us, 0.50),
         execute_p99_us=percentile(ascending_us, 0.99),
         cold_fast_share=fast_share(cold),
@@ -156,7 +156,7 @@ def judge(
     )
 
 
-def _claimed(histogram: dict[str, int], name: str, share: float) -> int | None:
+def claimed(histogram: dict[str, int], name: str, share: float) -> int | None:
     """Return a percentile of a replica's histogram, or None if there are too few samples."""
     return None if rank(histogram["count"], share) is None else histogram[name]
 

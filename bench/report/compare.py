@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from epaxos.bench.report.charts import Chart, Series
 from epaxos.bench.report.findings import (
-    COSTS,
     FIGURES,
     LEGEND,
     Findings,
@@ -34,7 +33,7 @@ _LOGARITHMIC_FROM: Final = 30
 
 
 def section(result: Result) -> Iterator[str | Chart]:
-    """Yield the finding and its chart, the losses of EPaxos, all cells, and the curves."""
+    """Yield the finding and its chart, the wins of Raft, all cells, and the curves."""
     found = Findings(result)
     subject = _subject(found)
     yield f"<h2>{html.escape(subject)}. {html.escape(real_or_virtual(result))}</h2>"
@@ -43,7 +42,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield by_site(found, first)
     yield paragraph(found.method(), "dim")
     if any(verdict(ours, raft, kind, "p50") for _, kind, ours, raft in found.duels()):
-        yield "<h3>Where EPaxos loses</h3>"
+        yield "<h3>Where Raft is faster</h3>"
         losses = found.losses()
         yield table(*losses) if losses.rows else paragraph("Raft is faster in no figure that can be compared.")
     yield "<h3>Every cell</h3>"
@@ -54,7 +53,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield from (by_site(found, load) for load in others)
     yield from (_distribution(found, load) for load in (first, *others))
     yield folded("The median at each site", table(*found.sites()))
-    yield folded("Bounds, tails and costs", table(*found.costs()) + paragraph(COSTS, "dim"))
+    yield folded("Bounds, tails and costs", table(*found.costs()) + paragraph(found.about_costs(), "dim"))
     rows = [[site, *map(ms, row)] for site, row in zip(result["sites"], result["rtt_us"], strict=True)]
     yield folded("Round trips, ms", table(["", *result["sites"]], rows, 1))
 
