@@ -10,6 +10,7 @@ import pytest
 
 from epaxos.cli.app import cli
 from epaxos.cli.reference import commands, examples
+from epaxos.protocols.registry import PROTOCOLS, RAFT
 from tests.manual.examples import EXAMPLES, NOT_RUN, ROOT, SMALLER, calls, matches
 
 pytestmark = pytest.mark.quick
@@ -29,6 +30,8 @@ def parse(arguments: list[str]) -> None:
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_is_accepted(example: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.Path, "convert", lambda self, value, *_: self.coerce_path_result(value))  # no files here
+    for name in ("relay", "mencius"):  # nor the packages of these
+        monkeypatch.setitem(PROTOCOLS, name, RAFT._replace(name=name))
     for arguments in calls(example):
         parse(arguments)
     if target := re.match(r"make ([\w-]+)", example):
