@@ -63,10 +63,11 @@ def long_call(thread: int | None, at_least_s: float = SLOW_S) -> LongCall | None
     if thread is None or call is None or (seconds := monotonic() - call[1]) < at_least_s:
         return None
     innermost = sys._current_frames().get(thread)
-    stack = dropwhile(_is_of_epaxos, traceback.walk_stack(innermost) if innermost else ())
+    in_task = takewhile(lambda each: not _is_of(each, "trio."), traceback.walk_stack(innermost) if innermost else ())
+    stack = dropwhile(_is_of, in_task)
     frames = [
         f"{frame.f_code.co_filename}:{line or frame.f_code.co_firstlineno} in {frame.f_code.co_qualname}"
-        for frame, line in islice(takewhile(lambda each: not _is_of_epaxos(each), stack), FRAMES_MAX)
+        for frame, line in islice(takewhile(lambda each: not _is_of(each), stack), FRAMES_MAX)
     ]
     return LongCall(str(call[0]), seconds, frames) if CALLS.get(thread) is call else None
 
@@ -91,8 +92,8 @@ def _interrupt_if_late(thread: int) -> None:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Interrupted))
 
 
-def _is_of_epaxos(place: tuple[FrameType, int]) -> bool:
-    return str(place[0].f_globals.get("__name__")).startswith("epaxos.")
+def _is_of(place: tuple[FrameType, int], package: str = "epaxos.") -> bool:
+    return str(place[0].f_globals.get("__name__")).startswith(package)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from epaxos.embedding.outcomes import is_host_failure
 from epaxos.errors import ConfigError, MachineError, Refused
 from epaxos.machines.interface import DurableStateMachine
 from epaxos.machines.opaque import OPAQUE_OP
+from epaxos.machines.spool import Spool
 from epaxos.replica import Replica
 from epaxos.runtime.long_calls import CALLS
 from epaxos.sqlite.caller import serving
@@ -49,9 +50,7 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
             raise ConfigError("the database needs a file: name one, or leave the path out for a temporary one")
         self._path = None if path is None else Path(path).absolute()
         self._closing = ExitStack()
-        self._kept: list[bytes] = []
-        """The writes since the last commit."""
-        self._kept_bytes = 0
+        self._forget_writes()
         self._timed_reads = 0
         self._failure = ""
         """Why the database lacks writes that have run, if it does."""
@@ -115,7 +114,9 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         self._failure = "it is closed"
 
     def _forget_writes(self) -> None:
-        self._kept, self._kept_bytes, self.asks_for_commit = [], 0, False
+        self._kept = Spool(None if self._path is None else self._path.parent)
+        """The writes since the last commit. A replica that catches up may run very many before it can commit."""
+        self._kept_bytes, self.asks_for_commit = 0, False
 
     def _check_whole(self) -> None:
         if self._failure:
