@@ -100,13 +100,15 @@ async def talk(case, security):
             neighbour.say(b"served")
             assert await receive(other, 6) == b"served"
 
-        output = [NOISE[:FULL_BYTES]] * (case["reader"] == "stalls") + [NOISE[1 : 1 + case["output"]]]
-        for data in output:
-            talker.say(data)
+        output = [NOISE[: FULL_BYTES + case["output"] % PIECE_BYTES]] * (case["reader"] == "stalls") + [
+            NOISE[1 : 1 + case["output"]]
+        ]
+        talker.say(output[0])
         if case["reader"] == "stalls":
             await eventually(lambda: talker.given_bytes)
             await neighbour_is_served()
             assert talker.sent_bytes < FULL_BYTES, "bytes count as sent that the kernel has not taken"
+            talker.say(output[1])
         elif case["reader"] == "between two":
             assert await receive(near, len(output[0])) == output.pop()
         output.append(NOISE[2 : 2 + case["next output"]])

@@ -30,6 +30,7 @@ LOSERS = {
 }
 """CA tells VA of the fact. Each entry names a connection, and which of its ends is lost."""
 FACTS = (
+    "only the report",
     "memory fills",
     "memory is freed",
     "disk fills",
@@ -67,7 +68,7 @@ async def change(cluster, fact):
     elif fact == "certificates":
         Authority(cluster.config).renew(30)
         await trio.sleep(2 * LOOK_EVERY_S)
-    else:
+    elif fact == "restart":
         set_memory(cluster, Pressure.FULL)  # the next incarnation must not inherit it
         await trio.sleep(0.2)
         await cluster.stop("CA", cancel=True)
@@ -78,18 +79,22 @@ async def lose(cluster, case):
     """Strike, and perhaps strike the next connection too, during its handshake or after it."""
     ends, (way, end) = cluster.network.ends, LOSERS[case["loser"]]
     (pair := ends[way])[end].lose()
+    if "CA" in cluster.replicas:  # a new report leaves with the next ping, perhaps on the dead connection
+        me = cluster.replicas["CA"].dispatcher.driver.membership.roster.me
+        me.report = me.report._replace(load_ms=me.report.load_ms + 1)
     if case["both"]:  # that replica loses its other connection, too
         ends[way[::-1]][1 - end].lose()
     if case["again"] != "no":
         while ends[way] is pair:  # noqa: ASYNC110
-            await trio.sleep(DELAY_US / 1e6)
-        await trio.sleep({"in the handshake": 1, "once it is up": 12}[case["again"]] * DELAY_US / 1e6)
+            await trio.sleep(max(case["delay_us"], 5_000) / 1e6)
+        await trio.sleep({"in the handshake": 1, "once it is up": 12}[case["again"]] * case["delay_us"] / 1e6)
         ends[way][end].lose()
 
 
 async def run(config, case, seed):
     async with open_cluster(config, History, seed=seed) as cluster:
         set_world(cluster)
+        cluster.network.delay(us=case["delay_us"])
         for disk in cluster.disks.values():
             disk.agreed -= case["fact"] == "version"
         await cluster.start()
@@ -103,7 +108,9 @@ async def run(config, case, seed):
                 await trio.sleep(1)
             nursery.start_soon(lose, cluster, case)
             if case["changes"] != "before":
-                await trio.sleep({"with the loss": 0, "during the next call": 4 * DELAY_US / 1e6}[case["changes"]])
+                await trio.sleep(
+                    {"with the loss": 0, "during the next call": 4 * case["delay_us"] / 1e6}[case["changes"]]
+                )
                 await change(cluster, case["fact"])
 
         drivers = [replica.dispatcher.driver for replica in cluster.replicas.values()]
@@ -140,9 +147,11 @@ async def test_at_rest_both_ends_of_a_link_agree(autojump_clock, make_config, tm
         changes=("before", "with the loss", "during the next call"),
         again=("no", "in the handshake", "once it is up"),
         voters=(2, 3),
+        delay_us=(2_000, DELAY_US),
         protocol=("epaxos", "raft"),
         tls=(False, True),
     )
+    pairs.exclude(fact="only the report", delay_us=DELAY_US)  # a new link would change the round trip in it
     pairs.exclude(fact="certificates", tls=False)
     for case in pairs.cases(seed=chance, times=times):
         print(case)
