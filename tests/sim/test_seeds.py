@@ -123,7 +123,8 @@ def test_swarms_differ_and_reach_every_kind() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_leaving_out_a_kind_leaves_the_others_as_they_were(seed: int) -> None:
     whole = draw(Forks(seed), 5)
-    for kind in set(whole.kinds) - faults.CHANGES:  # these add replicas and time
+    # Changes add replicas and time, and other kinds depend on the last two.
+    for kind in set(whole.kinds) - faults.CHANGES - {faults.DATABASE, faults.DAMAGE}:
         less = draw(Forks(seed), 5, frozenset({kind}))
         assert less.kinds == tuple(other for other in whole.kinds if other != kind)
         assert less.strikes == tuple(strike for strike in whole.strikes if strike.kind != kind)
