@@ -35,9 +35,10 @@ _WHY_NOT: Final = {
         "each call is one transaction, so pass its statements to `transaction`",
     ),
     **dict.fromkeys(
-        ("pragma", "attach", "detach", "vacuum", "analyze", "reindex", "explain"),
+        ("attach", "detach", "vacuum", "analyze", "reindex", "explain"),
         "it is about the file of one replica, and not about the rows that all of them have",
     ),
+    "pragma": "it is about the file of one replica. To see a table's columns, select from pragma_table_info('NAME')",
 }
 _LOCAL_TABLE: Final = re.compile(
     rf"({OWN_TABLE}|dbstat|sqlite_(stmt|dbpage)|pragma_(?!table_x?info|index_|foreign_key_list).*)",

@@ -100,6 +100,20 @@ async def test_without_a_quorum_only_a_stale_query_answers(autojump_clock, make_
 
 
 @pytest.mark.trio
+async def test_a_read_replica_answers_only_stale_queries(autojump_clock, make_config):
+    async with three(make_config(3)) as (cluster, handles):
+        cluster.add("SG")
+        cluster.launch("SG", read_replica=True)
+        await until(lambda: "SG" in cluster.replicas)
+        db = epaxos.sql(cluster.replicas["SG"])
+        await handles["CA"].execute(ADD, ["mail"])
+        assert await epaxos.until(db.query, "SELECT what FROM job", stale=True) == [("mail",)]
+        for call in (db.query, db.execute):
+            with pytest.raises(epaxos.Rejected, match=r"^closed: .*only stale reads"):
+                await call("SELECT 1")
+
+
+@pytest.mark.trio
 async def test_a_command_with_other_keys_is_refused(autojump_clock, make_config):
     async with three(make_config(3)) as (cluster, handles):
         replica = cluster.replicas["CA"]
