@@ -117,13 +117,17 @@ class File:
 
     def begin(self) -> None:
         """Open the transaction, unless it is open."""
-        if not self.db.in_transaction:
+        if self.db.in_transaction:
+            return
+        with ExitStack() as stack:
+            stack.callback(self.roll_back)  # a replica outlives a trial that fails here, and must not lack the latch
             self._latch.rollback()
             self.db.execute("BEGIN IMMEDIATE")
             self.db.execute(f"PRAGMA {LATCH}.user_version = 1")
             _set_position(self.db, _OPEN)
             self._latch.execute("BEGIN")
             self._latch.execute("PRAGMA user_version").fetchall()
+            stack.pop_all()
 
     def check_deferred_keys(self) -> None:
         """Raise Refused if the transaction could not commit now."""

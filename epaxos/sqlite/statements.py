@@ -18,7 +18,7 @@ from epaxos.errors import MachineError, Refused
 from epaxos.sqlite.commands import QUERY, WRITE, Arguments, Head, Rows, checked
 from epaxos.sqlite.file import LATCH
 from epaxos.sqlite.functions import Functions
-from epaxos.sqlite.schema import MODULES, OWN_TABLE, ROWID_MAX, Schema, stored_calls, tokens
+from epaxos.sqlite.schema import MODULES, OWN_TABLE, ROWID_MAX, Schema, quoted, stored_calls, tokens
 from epaxos.sqlite.snapshots import size_of
 
 QUERY_MAX_S: Final = 5.0
@@ -74,7 +74,8 @@ class Statements:
         self._why = ""
         """The reason for which the authorizer or a function has failed the statement."""
         self._written: set[str] = set()
-        self._dropped = ""
+        self._table = ""
+        """The table that the statement drops or alters."""
         self._numbers = count()
         db.set_authorizer(self._authorize)
 
@@ -161,16 +162,28 @@ class Statements:
             self._db.execute("PRAGMA query_only = OFF")
 
     def _write(self, sql: str, arguments: Arguments) -> Rows:
-        if self._word == "drop" and self._dropped:
-            self._begin_rebuild(self._dropped)
+        if self._word == "drop" and self._table:
+            self._begin_rebuild(self._table)
         try:
-            return self._run(sql, arguments)
+            rows = self._run(sql, arguments)
         finally:  # INSERT OR FAIL keeps some rows
             if self._word in _DEFINING:
                 self._has_defined = True
                 self.forget_schema()
             if self.ending is None:
                 self._check_rowids()
+        if self._word == "alter" and "as" in tokens(sql):
+            self._compute_columns(self._table)
+        return rows
+
+    def _compute_columns(self, table: str) -> None:
+        """SQLite adds a generated column even if some row makes it fail. No replica could load such a row."""
+        found = self._db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 2", (table,)).fetchall()
+        try:
+            for (column,) in found:
+                self._run(f"SELECT count({quoted(column)}) FROM {quoted(table)}", ())
+        except Refused as error:
+            self._end_with(error)
 
     def _begin_rebuild(self, table: str) -> None:
         """The usual rebuild of a table turns foreign keys off, which no transaction can. So `check` reads all rows."""
@@ -210,7 +223,7 @@ class Statements:
             self._fail(error)
 
     def _watch(self, sql: str, arguments: Arguments, has_rows: bool) -> Rows:
-        self._why, self._dropped, self._written, self._watched = "", "", set(), self._schema
+        self._why, self._table, self._written, self._watched = "", "", set(), self._schema
         try:
             # The number keeps it out of the cache: only preparing a statement shows it to the authorizer.
             with closing(self._db.execute(f"/*{next(self._numbers)}*/{sql}", arguments)) as cursor:
@@ -282,8 +295,8 @@ class Statements:
             return sqlite3.SQLITE_DENY
         if action in _WRITES:
             self._written.add(first)
-        elif action == sqlite3.SQLITE_DROP_TABLE:
-            self._dropped = first
+        elif action in (sqlite3.SQLITE_DROP_TABLE, sqlite3.SQLITE_ALTER_TABLE):
+            self._table = second or first
         is_page = first == "sqlite_master" and second == "rootpage" and self._word not in _DEFINING
         return sqlite3.SQLITE_IGNORE if is_page and action == sqlite3.SQLITE_READ else sqlite3.SQLITE_OK
 

@@ -82,6 +82,7 @@ def statement(rng):
         f"ALTER TABLE {table} ADD c{n} DEFAULT {n}.5",
         f"ALTER TABLE {table} ADD c{n} CHECK (length(a) < {n})",
         f"ALTER TABLE {table} ADD c{n} AS (upper(a)) NOT NULL",
+        f"ALTER TABLE {table} ADD c{n} AS (date(a))",
         f"ALTER TABLE {table} RENAME c{n} TO c{n // 2}",
         f"CREATE TABLE {table} (id INT PRIMARY KEY DEFAULT {n}, a ANY) STRICT",
         f"CREATE TABLE {table} AS SELECT value a FROM json_each('[1, 2.5, null]')",

@@ -186,6 +186,7 @@ REFUSED = {
     f"INSERT INTO sqlite_sequence VALUES ('t', {LARGEST})": "too near to the largest",
     f"INSERT INTO notes (rowid, a) VALUES ({LARGEST}, '')": "too near to the largest",
     "CREATE TABLE u (rowid, _rowid_, oid)": "hide its rowid",
+    "ALTER TABLE t ADD a AS (json('{' || id))": "malformed JSON",
     "DELETE FROM notes_data": "inner tables",
     "DROP TABLE notes_idx": "inner tables",
     "SELECT * FROM peek": "inner tables",
