@@ -2,10 +2,13 @@
 """The compiled version of `epaxos/protocols/epaxos/deps.py`; what each method means, and what may be dropped, is said
 there.
 
-A block is what is held of a key: its hash, then the highest write slot of each lane, then the highest read slot of
-each lane. Blocks are numbered and live in segments. The table has 2**bits words and is at most half full:
-an occupied word is the number of a block plus one (low 32 bits) under the top half of the mixed hash (high 32 bits), an
-empty one is 0. So growing moves eight bytes a key in the order of memory, and probing rarely reads another key's block.
+A key has a *row* of 2n columns: the highest write slot of each lane, then the highest read slot of each lane. Most keys
+use one column, and fresh memory is the largest cost of a new key. So a *block* has only the key's hash and one word,
+which holds that column and its slot, or else the address of the whole row.
+
+Blocks are numbered and live in segments. The table has 2**bits words and is at most half full: an occupied word is the
+number of a block plus one (low 32 bits) under the top half of the mixed hash (high 32 bits), an empty one is 0. So
+growing moves eight bytes a key in the order of memory, and probing rarely reads another key's block.
 
 The table changes its size without a pause: the old one stays beside the new one, is looked into second, and is carried
 over a little with every registration, before the new one can be full.
@@ -14,7 +17,7 @@ A sweep looks at all blocks from the last to the first, and drops those that are
 place of a dropped one: it was looked at already, or it is new. A sweep rests while there is an old table.
 """
 
-from libc.stdint cimport uint32_t, uint64_t
+from libc.stdint cimport uint32_t, uint64_t, uintptr_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy, memset
 
@@ -37,6 +40,14 @@ cdef enum:
     SEGMENT_BITS = 12
     FIRST_BITS = 8
     LAST_BITS = 32
+    SINGLE = 1  # the lowest bit of a row's word, if the word has a column and a slot. No address is odd
+    COLUMN_BITS = 6
+    SLOT_SHIFT = 1 + COLUMN_BITS
+
+
+cdef struct Block:
+    uint64_t key_hash
+    uint64_t row  # 0 until its first slot is put
 
 cdef uint32_t NO_BLOCK = 0xFFFFFFFF
 cdef uint64_t MAX_SLOT = (<uint64_t>1 << 62) - 1
@@ -65,10 +76,39 @@ cdef inline void put(uint64_t *highest, uint64_t slot) noexcept nogil:
         highest[0] = slot
 
 
-cdef inline bint above(const uint64_t *slots, const uint64_t *low_watermark, int n) noexcept nogil:
+cdef inline int column_of(uint64_t row) noexcept nogil:
+    return row >> 1 & ((1 << COLUMN_BITS) - 1)
+
+
+cdef inline uint64_t *columns_of(uint64_t row) noexcept nogil:
+    """The whole row, or NULL if it has one column at most."""
+    return NULL if row & SINGLE else <uint64_t *><uintptr_t>row
+
+
+cdef inline int put_in(Block *block, int column, uint64_t slot, int n) except -1:
+    """Raise one column of a key to `slot`."""
+    cdef uint64_t row = block.row
+    cdef uint64_t *slots = columns_of(row)
+    if slots == NULL:
+        if (not row or column_of(row) == column) and not column >> COLUMN_BITS and not slot >> (64 - SLOT_SHIFT):
+            put(&block.row, slot << SLOT_SHIFT | column << 1 | SINGLE)
+            return 0
+        slots = <uint64_t *>calloc(2 * <size_t>n, sizeof(uint64_t))
+        if slots == NULL:
+            raise MemoryError
+        slots[column_of(row)] = row >> SLOT_SHIFT
+        block.row = <uintptr_t>slots
+    put(slots + column, slot)
+    return 0
+
+
+cdef inline bint above(uint64_t row, const uint64_t *low_watermark, int n) noexcept nogil:
     """True if any write or read slot of a key is above `low_watermark`."""
+    cdef const uint64_t *slots = columns_of(row)
     cdef uint64_t difference = 0
     cdef int lane
+    if slots == NULL:
+        return row >> SLOT_SHIFT > low_watermark[column_of(row) % n]
     for lane in range(n):
         difference |= (low_watermark[lane] - slots[lane]) | (low_watermark[lane] - slots[n + lane])
     return difference >> 63  # slots have 62 bits, so only a difference below 0 has the highest one
@@ -79,14 +119,13 @@ cdef class ConflictIndex:
 
     cdef int n
     cdef int bits
-    cdef size_t stride
     cdef size_t keys
     cdef uint64_t *table
     cdef uint64_t *old
     cdef int old_bits
     cdef size_t carried
     cdef size_t unswept
-    cdef uint64_t **segments
+    cdef Block **segments
     cdef size_t segments_room
     cdef uint64_t *all
     cdef uint64_t *whole
@@ -101,7 +140,6 @@ cdef class ConflictIndex:
             raise ValueError(f"{n} lanes")
         self.n = n
         self.bits = FIRST_BITS
-        self.stride = 1 + 2 * <size_t>n
         self.table = <uint64_t *>calloc(<size_t>1 << FIRST_BITS, sizeof(uint64_t))
         self.all = <uint64_t *>calloc(7 * <size_t>n, sizeof(uint64_t))
         if self.table == NULL or self.all == NULL:
@@ -113,6 +151,8 @@ cdef class ConflictIndex:
 
     def __dealloc__(self):
         cdef size_t i
+        for i in range(self.keys):
+            free(columns_of(self.block(<uint32_t>i).row))
         for i in range(self.segments_room):
             free(self.segments[i])
         free(self.segments)
@@ -179,16 +219,22 @@ cdef class ConflictIndex:
         cdef ConflictIndex clone = ConflictIndex(self.n)
         cdef uint32_t number
         cdef uint64_t key_hash, mix
+        cdef const uint64_t *slots
+        cdef int column
         cdef size_t at = 0
         memcpy(clone.all, self.all, 5 * <size_t>self.n * sizeof(uint64_t))
         for number in range(<uint32_t>self.keys):
             clone.room_to_insert(1)
-            key_hash = self.block(number)[0]
+            key_hash = self.block(number).key_hash
             mix = mixed(key_hash)
             clone.probe(clone.table, clone.bits, mix, key_hash, &at)
+            slots = columns_of(self.block(number).row)
+            clone.block(number)[0] = Block(key_hash, self.block(number).row if slots == NULL else 0)
             clone.keys += 1
             clone.table[at] = mix >> 32 << 32 | clone.keys
-            memcpy(clone.block(number), self.block(number), self.stride * sizeof(uint64_t))
+            for column in range(0 if slots == NULL else 2 * self.n):
+                if slots[column]:
+                    put_in(clone.block(number), column, slots[column], self.n)
         clone.unswept = self.unswept
         return clone
 
@@ -252,7 +298,6 @@ cdef class ConflictIndex:
             word = self.likely_word(mixed(entries[i].key_hash))
             if word:
                 prefetch(self.block(<uint32_t>word - 1))
-                prefetch(self.block(<uint32_t>word - 1) + self.stride - 1)
         for i in range(count):
             found[i] = NO_BLOCK
             if entries[i].flags & WHOLE:
@@ -265,8 +310,10 @@ cdef class ConflictIndex:
                 found[i] = <uint32_t>self.keys
                 self.keys += 1
                 self.table[at] = mix >> 32 << 32 | self.keys
-                memset(self.block(found[i]), 0, self.stride * sizeof(uint64_t))
-                self.block(found[i])[0] = entries[i].key_hash
+                self.block(found[i])[0] = Block(entries[i].key_hash, 0)
+            elif found[i] != NO_BLOCK and columns_of(self.block(found[i]).row) != NULL:
+                prefetch(columns_of(self.block(found[i]).row))
+                prefetch(columns_of(self.block(found[i]).row) + 2 * self.n - 1)
 
     cdef inline uint64_t likely_word(self, uint64_t mix) noexcept nogil:
         """Return the first word of the table with the top half of this mixed hash, or 0. No block is read."""
@@ -282,19 +329,20 @@ cdef class ConflictIndex:
         cdef size_t mask = (<size_t>1 << bits) - 1, i = mix >> (64 - bits)
         cdef uint64_t word = table[i]
         while word:
-            if word >> 32 == mix >> 32 and self.block(<uint32_t>word - 1)[0] == key_hash:
+            if word >> 32 == mix >> 32 and self.block(<uint32_t>word - 1).key_hash == key_hash:
                 return <uint32_t>word - 1
             i = (i + 1) & mask
             word = table[i]
         at[0] = i
         return NO_BLOCK
 
-    cdef inline uint64_t *block(self, uint32_t number) noexcept nogil:
-        return self.segments[number >> SEGMENT_BITS] + (number & ((1 << SEGMENT_BITS) - 1)) * self.stride
+    cdef inline Block *block(self, uint32_t number) noexcept nogil:
+        return self.segments[number >> SEGMENT_BITS] + (number & ((1 << SEGMENT_BITS) - 1))
 
     cdef void raise_deps(self, const Entry *entries, uint32_t count, const uint32_t *found) noexcept nogil:
         cdef int n = self.n
         cdef const uint64_t *slots
+        cdef uint64_t row
         cdef uint32_t i
         cdef unsigned char every = READ
         for i in range(count):
@@ -302,7 +350,14 @@ cdef class ConflictIndex:
             if entries[i].flags & WHOLE:
                 slots = self.all
             elif found[i] != NO_BLOCK:
-                slots = self.block(found[i]) + 1
+                row = self.block(found[i]).row
+                slots = columns_of(row)
+                if slots == NULL:
+                    if column_of(row) < n:
+                        put(self.deps + column_of(row), row >> SLOT_SHIFT)
+                    elif not entries[i].flags & READ:
+                        put(self.deps + column_of(row) - n, row >> SLOT_SHIFT)
+                    continue
             else:
                 continue
             raise_to(self.deps, slots, n)
@@ -312,7 +367,7 @@ cdef class ConflictIndex:
         if not every:
             raise_to(self.deps, self.whole + n, n)
 
-    cdef void add(self, const unsigned char *packed, int lane, uint64_t slot) noexcept nogil:
+    cdef int add(self, const unsigned char *packed, int lane, uint64_t slot) except -1:
         """Register a packed buffer whose blocks `look` has found."""
         cdef uint32_t n = entry_count(packed), i
         cdef const Entry *entries = entry_table(packed)
@@ -322,8 +377,9 @@ cdef class ConflictIndex:
             if entries[i].flags & WHOLE:
                 put(self.whole + column, slot)
             else:
-                put(self.block(self.found[i]) + 1 + column, slot)
+                put_in(self.block(self.found[i]), column, slot, self.n)
             put(self.all + column, slot)
+        return 0
 
     cdef void sweep(self, size_t count) noexcept nogil:
         """Look at the next `count` blocks, and drop those that hold nothing above the low watermark."""
@@ -335,20 +391,21 @@ cdef class ConflictIndex:
                 self.prefetch_word(<uint32_t>(self.keys - i))
             for _i in range(part):
                 self.unswept -= 1
-                if not above(self.block(<uint32_t>self.unswept) + 1, self.low_watermark, self.n):
+                if not above(self.block(<uint32_t>self.unswept).row, self.low_watermark, self.n):
                     self.drop(<uint32_t>self.unswept)
             count -= part
 
     cdef inline void prefetch_word(self, uint32_t number) noexcept nogil:
-        prefetch(self.table + (mixed(self.block(number)[0]) >> (64 - self.bits)))
+        prefetch(self.table + (mixed(self.block(number).key_hash) >> (64 - self.bits)))
 
     cdef void drop(self, uint32_t number) noexcept nogil:
         """Drop a block, and give its number to the last one."""
         cdef uint32_t last = <uint32_t>self.keys - 1
         self.vacate(self.place_of(number))
+        free(columns_of(self.block(number).row))
         if number < last:
             self.table[self.place_of(last)] -= last - number
-            memcpy(self.block(number), self.block(last), self.stride * sizeof(uint64_t))
+            self.block(number)[0] = self.block(last)[0]
         self.keys = last
         if last & ((1 << SEGMENT_BITS) - 1) == 0:
             free(self.segments[last >> SEGMENT_BITS])
@@ -356,7 +413,7 @@ cdef class ConflictIndex:
 
     cdef size_t place_of(self, uint32_t number) noexcept nogil:
         """Where the word of a block is."""
-        cdef size_t mask = (<size_t>1 << self.bits) - 1, at = mixed(self.block(number)[0]) >> (64 - self.bits)
+        cdef size_t mask = (<size_t>1 << self.bits) - 1, at = mixed(self.block(number).key_hash) >> (64 - self.bits)
         while <uint32_t>self.table[at] != number + 1:
             at = (at + 1) & mask
         return at
@@ -385,7 +442,7 @@ cdef class ConflictIndex:
         if segment >= self.segments_room:
             self.more_segments()
         if self.segments[segment] == NULL:
-            self.segments[segment] = <uint64_t *>malloc((self.stride << SEGMENT_BITS) * sizeof(uint64_t))
+            self.segments[segment] = <Block *>malloc(sizeof(Block) << SEGMENT_BITS)
             if self.segments[segment] == NULL:
                 raise MemoryError
         if self.old != NULL:
@@ -396,10 +453,10 @@ cdef class ConflictIndex:
 
     cdef int more_segments(self) except -1:
         cdef size_t room = 2 * self.segments_room + 4
-        segments = <uint64_t **>realloc(self.segments, room * sizeof(uint64_t *))
+        segments = <Block **>realloc(self.segments, room * sizeof(Block *))
         if segments == NULL:
             raise MemoryError
-        memset(segments + self.segments_room, 0, (room - self.segments_room) * sizeof(uint64_t *))
+        memset(segments + self.segments_room, 0, (room - self.segments_room) * sizeof(Block *))
         self.segments, self.segments_room = segments, room
         return 0
 

@@ -6,6 +6,7 @@ cdef enum:
     WRITES = 2
 
     CHUNK = 32  # entries looked up together: their cache misses overlap
+    AHEAD = 16  # entries between asking for a slot and using it
     LEAST_BITS = 10
 
 

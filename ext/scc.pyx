@@ -391,6 +391,8 @@ cdef class GraphExecutor(Lanes):
             write[0] = node.whole_write
             return self.all if node.whole_write or node.whole_read else NULL
         entry = &node.entries[at - 2]
+        if at - 2 + AHEAD < node.count:  # the callers go through the entries in order
+            prefetch_keys(&self.table, entry + AHEAD, 1)
         write[0] = not entry.flags & READ
         if entry.flags & WHOLE:
             return NULL

@@ -21,7 +21,7 @@ first and would have named it, so x had no fast quorum", and drops a write that 
 
 Only `garbage_collect` removes ids: those up to a *low watermark*, a vector of instances that a majority has in its
 snapshots. That is safe because the caller joins the watermark into every `initDep` and acknowledgement, which so still
-name those ids (D6). The memory is 2n words for every key named since.
+name those ids (D6). The memory is up to 2n words for every key named since.
 
 `PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
 """
