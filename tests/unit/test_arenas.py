@@ -1,0 +1,40 @@
+"""The first arenas of a replica's process lie on huge pages. Each test has a process, since that cannot be undone."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from epaxos import accel
+from epaxos.cli import py_use_huge_pages
+from tests.conftest import WITHIN_S
+
+PROGRAM = """
+import re, sys
+from epaxos import accel, cli
+
+def marked_kb():
+    regions = re.findall(r"(?ms)^Size: +(\\d+).*?^VmFlags: ([^\\n]*)", open("/proc/self/smaps").read())
+    return sum(int(kb) for kb, flags in regions if "hg" in flags.split())
+
+before_kb = marked_kb()
+for _ in range(2):
+    accel.choose("arenas", "use_huge_pages", cli.py_use_huge_pages)()
+print(marked_kb() - before_kb)
+for _ in range(2):  # beyond the reserve, back to the system, and again
+    values = [b"%100d" % number for number in range(250_000)]
+    assert list(map(int, values)) == list(range(250_000))
+    del values
+print(marked_kb() - before_kb)
+"""
+
+
+@pytest.mark.parametrize("version", ["pure", "compiled"])
+def test_only_the_first_arenas_get_huge_pages_and_they_go_back(version: str) -> None:
+    if version == "compiled" and accel.choose("arenas", "use_huge_pages", py_use_huge_pages) is py_use_huge_pages:
+        pytest.skip("there is one version")
+    command = ["env", f"EPAXOS_PURE={int(version == 'pure')}", sys.executable, "-c", PROGRAM]
+    reserved_kb, left_kb = map(int, subprocess.check_output(command, timeout=WITHIN_S).split())
+    has_huge_pages = version == "compiled" and Path("/sys/kernel/mm/transparent_hugepage").exists()
+    assert reserved_kb == 16_384 * has_huge_pages and left_kb <= reserved_kb // 2
