@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
+from random import Random
 from typing import Any
 
+import hiredis
 import pytest
 import trio
 
 import epaxos
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.load.resp import ErrorReply
+from epaxos.bench.load.resp import ErrorReply, pack
 from epaxos.cli import health
 from epaxos.config import Config
 from epaxos.kv.machine import Kv
@@ -140,6 +143,42 @@ async def test_the_last_release_opens_what_this_one_wrote(released: tuple[str, .
                 cluster.spec = replace(spec, program=program)
                 for name in NAMES:
                     await cluster.launch(name)
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda each: each.version)
+async def test_a_mixed_cluster_keeps_the_order_of_pipelines(released: tuple[str, ...], tmp_path: Path) -> None:
+    """Pipelines with a hot key form mixed batches at two replicas, and are divided at the third."""
+    limits = {"request_timeout_ms": int(WITHIN_S * 1000)}
+    spec = ClusterSpec(names=NAMES, directory=tmp_path, program=released, limits=limits)
+    counts: dict[str, list[int]] = defaultdict(list)
+
+    async def client(number: int) -> None:
+        rng, reader, last = Random(number), hiredis.Reader(), defaultdict[str, int](int)
+        keys = ["hot" if rng.random() < 0.05 else f"{number}:{rng.randrange(200)}" for _ in range(1_500)]
+        async with await cluster.connect(NAMES[number % len(NAMES)]) as stream:
+            for at, key in enumerate(keys):
+                if at % 150 == 0:  # the next 150 leave while up to as many are unanswered
+                    await stream.send_all(b"".join(pack("INCR", each) for each in keys[at + 150 * bool(at) : at + 300]))
+                while (count := reader.gets()) is False:
+                    reader.feed(await stream.receive_some() or b"-closed\r\n")
+                assert isinstance(count, int) and count > last[key], f"{key}: {count} after {last[key]}"
+                last[key] = count
+                counts[key].append(count)
+
+    with trio.fail_after(2 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            cluster.spec = replace(spec, program=ClusterSpec.program)
+            for name in NAMES[:2]:
+                await cluster.kill(name)
+                await cluster.launch(name)
+                await cluster.wait_ready(within_s=WITHIN_S)
+            async with trio.open_nursery() as nursery:
+                for number in range(9):
+                    nursery.start_soon(client, number)
+            assert all(sorted(each) == list(range(1, len(each) + 1)) for each in counts.values())
+            for name in NAMES:
+                assert await cluster.ask(name, "MGET", *counts) == [b"%d" % len(each) for each in counts.values()]
 
 
 @pytest.mark.parametrize(("release", "protocol"), MIXED, ids=lambda each: getattr(each, "version", each))
