@@ -11,8 +11,8 @@ from epaxos.backup.file import Draft, Manifest, Progress, encode, quiet
 from epaxos.engine.apply.applier import FrozenState
 from epaxos.engine.snapshot.parts import checksum, packed_parts
 from epaxos.errors import StorageError
+from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import StateMachine, has_snapshots
-from epaxos.machines.opaque import OpaqueMachine
 from epaxos.machines.spool import Spool
 from epaxos.messages import MAX_PART_BYTES
 from epaxos.sessions.table import Sessions
@@ -30,7 +30,7 @@ def save_state(machine: StateMachine, path: str | Path, *, progress: Progress | 
     with closing(Draft(path)) as draft:
         parts = Spool(path.absolute().parent)  # the manifest comes first, and has their checksum
         try:
-            snapshot = _cut(OpaqueMachine(machine, path.absolute().parent), parts, progress)
+            snapshot = _cut(HostedMachine(machine, path.absolute().parent), parts, progress)
         except OSError as error:
             raise StorageError(f"{path}: cannot be written: {error.strerror}. Choose another place") from error
         manifest = Manifest(
@@ -54,7 +54,7 @@ def save_state(machine: StateMachine, path: str | Path, *, progress: Progress | 
         return draft.finish(progress)
 
 
-def _cut(machine: OpaqueMachine, parts: Spool, progress: Progress) -> dict[str, Any]:
+def _cut(machine: HostedMachine, parts: Spool, progress: Progress) -> dict[str, Any]:
     """Append the parts of a snapshot, and return `Manifest.snapshot`."""
     frozen, size_bytes, summed = FrozenState(Sessions(), machine.freeze()), 0, 0
     for _, part in packed_parts(frozen, MAX_PART_BYTES):

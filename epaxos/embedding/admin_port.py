@@ -20,7 +20,6 @@ import trio
 from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.config.security import UserConfig
-from epaxos.embedding.doorman import doorman
 from epaxos.machines.interface import DescribedMachine
 from epaxos.net.endpoint import remote_address
 from epaxos.net.tcp import Eager
@@ -29,6 +28,7 @@ from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.users import Users, needs_admin, no_permission
 from epaxos.sessions.stamps import WINDOW
 from epaxos.shell import admin
+from epaxos.shell.doorman import doorman
 from epaxos.shell.driver import Driver
 
 CONNECTIONS_MAX: Final = 64

@@ -12,8 +12,8 @@ from typing import Final
 
 from epaxos import cbor
 from epaxos.errors import MachineError, ProtocolError, StorageError
-from epaxos.machines.guard import Guard, LostTransaction
-from epaxos.machines.interface import Database, DurableStateMachine
+from epaxos.machines.guard import Guard
+from epaxos.machines.interface import Database, DurableStateMachine, LostTransaction
 from epaxos.storage.damage import newer
 from epaxos.storage.identity import DiskHistory, PeerRecord
 

@@ -17,8 +17,7 @@ from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Final
 
-from epaxos.errors import MachineError
-from epaxos.machines.interface import DurableStateMachine
+from epaxos.machines.interface import DurableStateMachine, LostTransaction
 
 OBJECTS_MAX: Final = 2_000
 """The search for connections ends after this many objects, the nearest to the machine first."""
@@ -26,10 +25,6 @@ _ADVICE: Final = (
     "Leave the transaction to `commit`. Undo one command with BEGIN (unless `in_transaction`), SAVEPOINT and "
     "ROLLBACK TO, and avoid OR ROLLBACK. Or use `epaxos.SqliteMachine`"
 )
-
-
-class LostTransaction(MachineError):
-    """Answered commands were rolled back. That stops the replica even in a query, and no command is to be skipped."""
 
 
 class Guard:
@@ -42,7 +37,7 @@ class Guard:
         self._marks: list[_Mark] | None = None
         """None until the first command: a machine may connect as late as in `committed`, and anew in `load`."""
 
-    def apply(self, command: bytes, *, is_query: bool) -> bytes:
+    def apply(self, command: bytes, is_query: bool) -> bytes:
         """Have the machine apply a command. Raises LostTransaction in the place of any other outcome."""
         marks = self._find() if self._marks is None else self._marks
         before, has_effect = [mark.changes for mark in marks], False

@@ -8,26 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from pathlib import Path
-from time import monotonic
 from typing import Final
 
 from epaxos.command import HEADER, OPTION_1, READ, WHOLE, Batch, Command, Entry
 from epaxos.errors import EpaxosError, MachineError, Refused
-from epaxos.machines.guard import Guard, LostTransaction
 from epaxos.machines.interface import (
     SNAPSHOT_VERSIONS,
     BatchMachine,
     DescribedMachine,
-    DurableStateMachine,
     Frozen,
     FrozenChunks,
+    LostTransaction,
     StateMachine,
     has_snapshots,
 )
-from epaxos.machines.spool import spooled
 from epaxos.packing import first_flags, payloads, read_mask
-from epaxos.runtime.long_calls import SLOW_S
 
 OPAQUE_OP: Final = 0x01
 """The operation of every opaque command. Its bytes have the meaning."""
@@ -116,26 +111,12 @@ def _outcome_of(reply: bytes) -> bytes | Refused:
 class OpaqueMachine(BatchMachine):
     """Runs a `StateMachine`, one command at a time. Its exceptions come out as MachineError."""
 
-    def __init__(
-        self, machine: StateMachine, directory: Path | None = None, warn: Callable[[str], object] = lambda _: None
-    ) -> None:
-        """A large state waits in `directory` until its snapshot is written. `warn` is that of `Guard`."""
+    def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
-        self._directory = directory
         self._name = type(machine).__name__
         self._described = machine if isinstance(machine, DescribedMachine) else None
-        self.guard = None
-        """The guard of a program's own database. The machines that come with epaxos keep their transactions."""
-        if isinstance(machine, DurableStateMachine) and self._described is None:
-            self.guard = Guard(machine, warn)
-        self.has_run = False
-        """True if a command has run since the state was last frozen, even a query."""
-        self.written_bytes = 0
-        """The size of the batches that have written."""
-        self.frozen_s = 0.0
-        """The time for which the last snapshot has held up the replica, if that was `SLOW_S` or more."""
-        self.reading_since_s: float | None = None
-        """While a client here waits for a query that runs: the time of `monotonic` at which its batch began."""
+        self._guarded: Callable[[bytes, bool], bytes] | None = None
+        """Takes the place of `machine.apply`, and is also told whether the command is a query."""
         self.snapshot_version = machine.snapshot_version
         if type(self.snapshot_version) is not int or not 0 <= self.snapshot_version < SNAPSHOT_VERSIONS:
             raise TypeError(f"snapshot_version is a whole number from 0 on, not {self.snapshot_version!r}")
@@ -145,21 +126,12 @@ class OpaqueMachine(BatchMachine):
         if spans and sum(spans) != len(commands):
             raise ValueError(f"{sum(spans)} commands are waited for, of {len(commands)} in the batch")
         queries = read_mask(batch.data, HEADER.size)
-        if 0 in queries:
-            self.written_bytes += len(batch.data)
         if self._described is not None:
             self._described.running_batch = batch.name
-        if 1 not in queries:
-            replies = self._apply(commands, queries)
-        elif spans:
-            self.reading_since_s = monotonic()
-            try:
-                replies = self._apply(commands, queries)
-            finally:
-                self.reading_since_s = None
-        else:
+        if not spans and 1 in queries:
             self._apply_unless(self.skipped(batch), commands, queries)
             return []
+        replies = self._apply(commands, queries)
         if spans.count(1) == len(spans) == len(replies):
             return replies
         each = iter(replies)
@@ -180,17 +152,15 @@ class OpaqueMachine(BatchMachine):
 
     def load(self, chunks: Iterable[bytes]) -> None:
         self.machine.load(chunks)
-        if self.guard is not None:
-            self.guard.loaded()
 
     def freeze(self) -> Frozen:
-        machine, began_s, self.has_run = self.machine, monotonic(), False
-        if not has_snapshots(machine):
+        if not has_snapshots(self.machine):
             raise MachineError(f"{self._name} lacks `save` or `load`, so the log grows without a bound")
-        has_view = getattr(machine.frozen_view, "__func__", None) is not StateMachine.frozen_view
-        view = machine.frozen_view() if has_view else spooled(machine.save(), self._directory)
-        self.frozen_s = took_s if (took_s := monotonic() - began_s) >= SLOW_S else 0.0
+        view = self._view()
         return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
+
+    def _view(self) -> Iterable[bytes]:
+        return self.machine.frozen_view()
 
     def _apply_unless(self, skipped: bytes, commands: Sequence[bytes], queries: bytes) -> None:
         """Apply all but the `skipped`. A failure has its position in the whole batch, by which an operator skips it."""
@@ -204,11 +174,10 @@ class OpaqueMachine(BatchMachine):
 
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         """Return the reply to each command. `queries` has a byte for each: 1 if it only reads."""
-        apply, guard, replies = self.machine.apply, self.guard, list[bytes]()
-        self.has_run |= bool(commands)
+        apply, guarded, replies = self.machine.apply, self._guarded, list[bytes]()
         for command in commands:
             try:
-                result = apply(command) if guard is None else guard.apply(command, is_query=bool(queries[len(replies)]))
+                result = apply(command) if guarded is None else guarded(command, bool(queries[len(replies)]))
                 if type(result) is not bytes:
                     raise MachineError(f"{self._name}.apply returned {type(result).__name__}, not bytes")
                 replies.append(result if result < _ESCAPE else _escaped(result))

@@ -11,6 +11,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, overload
 
+Directory = Path | str | None
+"""The place of the file. With None it is that of the system, which is often in memory too."""
+
 BLOCK_BYTES: Final = 1 << 22
 """The memory that chunks may take before they go to the file."""
 _OBJECT_BYTES: Final = 48
@@ -28,8 +31,7 @@ class _Block(NamedTuple):
 class Spool(Sequence[bytes]):
     """A list of chunks, of which all but the last few are in a nameless file. That file ends with the object."""
 
-    def __init__(self, directory: Path | None = None) -> None:
-        """`directory` is the place of the file. The system's default is often in memory too."""
+    def __init__(self, directory: Directory = None) -> None:
         self._directory = directory
         self._file: IO[bytes] | None = None
         self._blocks: list[_Block] = []
@@ -91,7 +93,7 @@ class Spool(Sequence[bytes]):
         return list, (list(self),)
 
 
-def spooled(chunks: Iterable[bytes], directory: Path | None = None) -> Sequence[bytes]:
+def spooled(chunks: Iterable[bytes], directory: Directory = None) -> Sequence[bytes]:
     """Return all of these chunks as they are now. Raises as `Spool.append`."""
     if isinstance(chunks, list | tuple):  # they are in memory already
         return list(chunks)

@@ -27,7 +27,7 @@ FRAMES_MAX: Final = 4
 IN_A_CALL: Final = "it answers nothing during a call: "
 """Begins the reason for which such a replica is not ready."""
 IN_A_READ: Final = "BUSY it answers nothing during a read, which has run for "
-"""The answer of `embedding/doorman.py` to any command. Milliseconds follow."""
+"""The answer of `shell/doorman.py` to any command. Milliseconds follow."""
 RUNAWAY_ADVICE: Final = (
     "Nothing is lost. A start runs a write again, so first have the method end or raise for that call, and keep its "
     "`version`"

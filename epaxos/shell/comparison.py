@@ -16,8 +16,8 @@ from epaxos.engine.core import CHECKPOINT_US
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot.retention import POSITIONS_MAX
 from epaxos.engine.submission import NO_CLIENT, Submit
+from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import PLAIN_LOG, DescribedMachine, has_snapshots
-from epaxos.machines.opaque import OpaqueMachine
 from epaxos.runtime.clock import next_tick
 from epaxos.shell.driver import Driver
 
@@ -45,7 +45,7 @@ DAY_S: Final = 86_400.0
 class Comparison:
     """Decides when one incarnation proposes such a checkpoint."""
 
-    def __init__(self, driver: Driver, machine: OpaqueMachine) -> None:
+    def __init__(self, driver: Driver, machine: HostedMachine) -> None:
         self._driver = driver
         self._machine = machine
         self._checkpoint = driver.engine.snapshots.checkpoint
@@ -58,7 +58,7 @@ class Comparison:
         self._quiet_s = COMPARE_S
         """The time until the next checkpoint if the log grows little."""
         self._written_bytes = 0
-        """`OpaqueMachine.written_bytes` at the last checkpoint."""
+        """`HostedMachine.written_bytes` at the last checkpoint."""
 
     async def run(self) -> None:
         """Look until cancelled."""

@@ -20,7 +20,6 @@ import abc
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple, NewType, Protocol as Interface, runtime_checkable
 
 from epaxos.accel import quick
@@ -183,7 +182,7 @@ class Mounted(NamedTuple):
     """The records of the peers that were met with this volume."""
     owner: Owner
     """The owner as it is stored, which overrides the one that was asked for."""
-    scratch: Path | None = None
+    scratch: str | None = None
     """The directory for large nameless files, or None for that of the system."""
 
 

@@ -37,7 +37,7 @@ class DirectoryVolume:
             )
             directory.reached = lambda: store.reached
             try:
-                yield Mounted(store, directory.disk_history, directory, directory.identity, self._path)
+                yield Mounted(store, directory.disk_history, directory, directory.identity, str(self._path))
             finally:
                 store.close()
                 directory.rest(in_order=store.failure is None)

@@ -58,7 +58,7 @@ async def test_a_replica_whose_disk_lags_says_so_until_it_is_fast_or_idle(
                 set_syncs(cluster, ["CA"], 1_000)
                 await write(cluster, ["VA"], 2)
             else:
-                await trio.sleep(35)
+                await trio.sleep(55)  # one checkpoint comes first, which compares the states
             assert why_not_ready(cluster) == {}
 
 

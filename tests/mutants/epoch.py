@@ -247,6 +247,12 @@ _ROWS: Final = (
         ("epaxos.engine.learner.serve", "peer not in self._peers.lanes and ", ""),
     ),
     (
+        "retired-behind-the-door",
+        "held-and-executed",
+        "the SCCs behind the door count as executed, so a voter that retires never applies them",
+        ("epaxos.execution.door", ".without(chain.from_iterable(self.held))", ""),
+    ),
+    (
         "m08c-half-a-pull",
         "retired-halfway",
         "a voter stops voting with the first answer to a Pull",

@@ -93,13 +93,6 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         needs=(COMMITTED_VIEW,),
     ),
     Mutant(
-        name="read-through-the-door",
-        story="a read is served although a write before it waits for the commit of the database",
-        edits=(("epaxos.execution.door", "return not self.held and self._inner", "return self._inner"),),
-        n=3,
-        needs=(COMMITTED_VIEW,),
-    ),
-    Mutant(
         name="forgotten-results",
         story="copies of a command that only the database of the state machine remembers get no result",
         edits=(("epaxos.engine.apply.applier", "            self._recall_results()\n", ""),),

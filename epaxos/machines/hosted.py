@@ -1,0 +1,67 @@
+"""A program's machine as a real replica runs it: with all that needs a clock, a file or SQLite.
+
+The engine knows only the pure `OpaqueMachine`. The shell reads the measures that this subclass takes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from time import monotonic
+
+from epaxos.command import HEADER, Batch
+from epaxos.machines.guard import Guard
+from epaxos.machines.interface import DescribedMachine, DurableStateMachine, Frozen, StateMachine
+from epaxos.machines.opaque import OpaqueMachine
+from epaxos.machines.spool import Directory, spooled
+from epaxos.packing import read_mask
+from epaxos.runtime.long_calls import SLOW_S
+
+
+class HostedMachine(OpaqueMachine):
+    """Guards the transactions of a machine, keeps its saved state out of the memory, and measures its use."""
+
+    def __init__(
+        self, machine: StateMachine, directory: Directory, warn: Callable[[str], object] = lambda _: None
+    ) -> None:
+        """A large state waits in `directory` until its snapshot is written. `warn` is that of `Guard`."""
+        super().__init__(machine)
+        self._directory = directory
+        self.guard = None
+        """The guard of a program's own database. The machines that come with epaxos keep their transactions."""
+        if isinstance(machine, DurableStateMachine) and not isinstance(machine, DescribedMachine):
+            self.guard = Guard(machine, warn)
+            self._guarded = self.guard.apply
+        self.has_run = False
+        """True if a command has run since the state was last frozen, even a query."""
+        self.written_bytes = 0
+        """The size of the batches that have written."""
+        self.frozen_s = 0.0
+        """The time for which the last snapshot has held up the replica, if that was `SLOW_S` or more."""
+        self.reading_since_s: float | None = None
+        """While a client here waits for a query that runs: the time of `monotonic` at which its batch began."""
+
+    def apply_batch(self, batch: Batch, spans: Sequence[int]) -> list[bytes]:
+        queries, self.has_run = read_mask(batch.data, HEADER.size), True
+        if 0 in queries:
+            self.written_bytes += len(batch.data)
+        if spans and 1 in queries:
+            self.reading_since_s = monotonic()
+        try:
+            return super().apply_batch(batch, spans)
+        finally:
+            self.reading_since_s = None
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        super().load(chunks)
+        if self.guard is not None:
+            self.guard.loaded()
+
+    def freeze(self) -> Frozen:
+        began_s, self.has_run = monotonic(), False
+        frozen = super().freeze()
+        self.frozen_s = took_s if (took_s := monotonic() - began_s) >= SLOW_S else 0.0
+        return frozen
+
+    def _view(self) -> Iterable[bytes]:
+        has_own = getattr(self.machine.frozen_view, "__func__", None) is not StateMachine.frozen_view
+        return super()._view() if has_own else spooled(self.machine.save(), self._directory)
