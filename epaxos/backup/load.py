@@ -12,8 +12,8 @@ from epaxos.backup.recover import recovered
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.embedding.replicated import Replicated
 from epaxos.errors import ConfigError
+from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import BatchMachine, DurableStateMachine, StateMachine
-from epaxos.machines.opaque import OpaqueMachine
 from epaxos.storage.identity import takes_machine
 
 
@@ -44,7 +44,7 @@ def load_state(
         if isinstance(machine, DurableStateMachine) and machine.committed():
             raise ConfigError("the machine's database is that of a replica: give `load_state` a machine with a new one")
         progress("loading the state")
-        applier = apply(backup, OpaqueMachine(machine) if isinstance(machine, StateMachine) else machine)
+        applier = apply(backup, HostedMachine(machine, None) if isinstance(machine, StateMachine) else machine)
         if isinstance(machine, DurableStateMachine):
             machine.commit(b"")  # no position, since it belongs to no data directory
         return backup.summary() | {"newest_ms": applier.newest_ms}

@@ -87,6 +87,7 @@ async def test_replicas_go_on_if_their_machine_cannot_be_saved(
         assert "NotImplementedError" in cluster.events("CA", "snapshot_failed")[0]["text"]
         await cluster.stop("CA")
         await cluster.start("CA")
+        await cluster.replicas["CA"].barrier()  # the decision of its last write need not have been on its disk
         assert len(cluster.machines["CA"].commands) == 50
 
 
