@@ -41,6 +41,8 @@ FACTS = (
     "certificates",
 )
 REST_S = 2 * connections.SILENCE_US / 1e6 + 5
+AGREE_S = 5
+"""Once the connections are new. With much more, some later report would cover up one that was lost."""
 
 
 def set_memory(cluster, pressure):
@@ -117,7 +119,8 @@ async def run(config, case, seed):
         with trio.move_on_after(REST_S):
             while any(map(is_half_open, cluster.network.ends.values())):  # noqa: ASYNC110
                 await trio.sleep(0.5)
-            await trio.sleep(1)
+        await trio.sleep(1)
+        with trio.move_on_after(AGREE_S):
             while disagreements(drivers):  # noqa: ASYNC110
                 await trio.sleep(0.3)
         assert not any(map(is_half_open, cluster.network.ends.values())), "an end keeps a dead connection"
