@@ -1,7 +1,7 @@
 """Failure detection: tell a failed replica from a slow command, a slow link or a slow cluster.
 
 A missing reply only raises a suspicion. The client then probes the suspect over a new connection, and a little later
-all other replicas. It fails over if another replica serves and the suspect does not. `docs/decisions/0030-silence.md`
+all other replicas. It fails over if another replica serves and the suspect does not. `docs/decisions/store.md`
 gives the reasons.
 """
 

@@ -1,6 +1,6 @@
 """The first exchange on every connection of a client: it logs in, and asks which replica it has reached.
 
-The client sends no command before the answer, since another server would execute it. `docs/decisions/0048-handshake.md`
+The client sends no command before the answer, since another server would execute it. `docs/decisions/store.md`
 gives the reasons. `Places.check` compares the answer with the client's file.
 """
 

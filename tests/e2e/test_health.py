@@ -23,7 +23,7 @@ ASK_THE_TEST = 'ssh() { echo "restart $1"; read -r; }\n'
 
 def rolling_restart(operator: Operator, wait_s: float) -> tuple[list[str], int]:
     """Run the example of the manual. Return the replicas that it restarted, and its exit code."""
-    script = next(block.text for block in blocks(PAGES / "operate.md") if "--without $name" in block.text)
+    script = next(block.text for block in blocks(PAGES / "upgrade.md") if "--without $name" in block.text)
     restarted = []
     with subprocess.Popen(
         ["bash", "-c", ASK_THE_TEST + script.replace("--wait 60", f"--wait {wait_s}")],

@@ -10,7 +10,7 @@ drop x only if it also hears a required acceptor that has not agreed (F3). Had C
 the decision before it replied, and would still know it.
 
 `coordinator` and `recovery/verdict` call these functions. Any set is safe, as long as all replicas use the same. The
-sets here are the smallest with which recoveries end. docs/decisions/0053-one-sync.md has the counterexamples.
+sets here are the smallest with which recoveries end. docs/decisions/consensus.md has the counterexamples.
 """
 
 from __future__ import annotations
