@@ -1,4 +1,9 @@
-"""All experiments, by name."""
+"""All experiments, by name.
+
+Before you add one, see whether a flag of another would do. Otherwise copy `experiments/checkpoint.py`, and list it
+here. Each option is a field of its options class, with a `Flag`. Put the load through `run_load` of
+`harness/closed_run.py` for real processes, or through `VirtualBench.run_load` in virtual time.
+"""
 
 from typing import Final
 

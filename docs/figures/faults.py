@@ -14,7 +14,6 @@ from epaxos.bench.report.plain import Result
 _FAULTS: Final = {
     "half": "none",
     "death": "dies silently",
-    "freeze": "freezes for 1.5 s",
     "slow-disk": "syncs take 1 s",
 }
 """The published loads -> their faults. In each, half of the commands write the hot key."""
@@ -25,7 +24,8 @@ def faults(result: Result) -> Iterator[str | Table]:
     options, runs = result["options"], result["runs"]
     matrix = options["matrices"][0]
     table = by_role(runs, matrix)
-    yield table._replace(head=["fault", *table.head[1:]], rows=[[_FAULTS[load], *rest] for load, *rest in table.rows])
+    rows = [[_FAULTS[load], *rest] for load, *rest in table.rows if load in _FAULTS]
+    yield table._replace(head=["fault", *table.head[1:]], rows=rows)
     yield (
         f"The longest wait of a command in ms, {_seeds(options['seeds'])}. Every site of {matrix} is the victim in"
         " turn, and a row has the worst site of its role. Each site sends"

@@ -74,5 +74,4 @@ PARTS: Final = {
 GROUPS: Final = {
     "real": [name for name, part in PARTS.items() if part.is_real],
     "virtual": [name for name, part in PARTS.items() if not part.is_real],
-    "lossy": ["links", "burst"],
 }

@@ -13,8 +13,6 @@ from epaxos.bench.report.findings import (
     Findings,
     Table,
     doubts,
-    failures,
-    verdict,
     with_interval,
 )
 from epaxos.bench.report.peers import in_order
@@ -76,31 +74,6 @@ def duels(result: Result) -> Pieces:
     if result["load"].get("local_reads"):
         shares = (f"{percent(cell['local_share'])} under {name_of(cell['protocol'])}" for cell in found.cells)
         yield f"Answered locally: {', '.join(shares)}."
-
-
-def lossy(results: Sequence[Result]) -> tuple[Table, str]:
-    """Return a row for each network and workload, with EPaxos beside Raft, and how they were measured."""
-
-    def figures(cell: Result) -> list[str]:
-        return [failures(cell), ABSENT] if failures(cell) else _latency(cell, "writes")
-
-    def outcome(ours: Result, raft: Result) -> str:
-        if failures(ours) or failures(raft):
-            return "both fail" if failures(ours) and failures(raft) else "loses" if failures(ours) else "wins"
-        return " / ".join(_OUTCOMES[verdict(ours, raft, "writes", name)] for name in FIGURES)
-
-    rows, notes = [], []
-    for found in map(Findings, results):
-        burst = ", with a burst" * (found.result["load"]["burst"] > 1)
-        for load, _, ours, raft in found.duels():
-            rows.append(
-                [f"`{ours['links']}`{burst}", ours["keys"], *figures(ours), *figures(raft), outcome(ours, raft)]
-            )
-            notes += [f"With {load}, Raft's leader changed."] * raft["was_deposed"]
-        mix = found.cells[0]["about"].partition("reads, ")[2]
-        notes.append(f"{'The burst, on' if burst else 'On'} {found.result['matrix']}: {mix}; {_offered(found)}")
-    head = [f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES]
-    return Table(["links", "load", *head, "EPaxos at p50 / p99"], rows, 2), " ".join(notes)
 
 
 def paper(results: Sequence[Result]) -> tuple[Table, str]:

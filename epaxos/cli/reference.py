@@ -85,11 +85,9 @@ def cli_page() -> str:
             shortcuts = ", ".join(f"`epaxos {each.name}`" for each in STRING_COMMANDS)
             lines.append(f"All shortcuts for strings: {shortcuts}.\n")
     listed = set(_listed(cli, ("epaxos",)))
-    unlisted = [
-        found for found in commands(cli, ("epaxos",)) if found[0] not in listed and found[1] not in STRING_COMMANDS
-    ]
-    lines += ["## Tools for maintainers\n", "`--help` does not list these commands.\n"]
-    return "\n".join([*lines, *(_command(*found) for found in unlisted), ""])
+    unlisted = [path for path, each in commands(cli, ("epaxos",)) if path not in listed and each not in STRING_COMMANDS]
+    names = ", ".join(f"`{' '.join(path)}`" for path in unlisted)
+    return "\n".join([*lines, "## Tools for maintainers\n", f"`--help` does not list these commands: {names}.\n"])
 
 
 def _listed(command: click.Command, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:

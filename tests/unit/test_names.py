@@ -14,6 +14,7 @@ pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("tests/*/*.md")]
+PAGES += ROOT.glob("epaxos/*/*.md")
 OF_THE_READER = {"visits.py", "tickets.py", "counters.py", "relay.py", "Job.due"}
 """Names in the programs of users, which examples make up."""
 

@@ -13,7 +13,8 @@ from tests.e2e.pages import blocks
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
-PAGES: Final = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/*/*.md"), *ROOT.glob("bench/*/*.md")])
+BESIDE_CODE: Final = (*ROOT.glob("bench/*/*.md"), *ROOT.glob("epaxos/*/*.md"))
+PAGES: Final = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/*/*.md"), *BESIDE_CODE])
 
 _FENCED: Final = re.compile(r"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)
 _LINK: Final = re.compile(r"\]\(([^)\s:]+)\)")
