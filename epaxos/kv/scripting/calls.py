@@ -14,13 +14,13 @@ from epaxos.kv.keyspace.budget import IN_PLACE_SINCE, OVER
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import I64_MAX, I64_MIN
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES, Store, String
-from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, ENTRY_OBJECTS, Exhausted, LuaError, Run, Value
+from epaxos.kv.lua.run import BYTES, BYTES_A_STEP, ENTRY_OBJECTS, TABLE_OBJECTS, Exhausted, LuaError, Run, Value
 from epaxos.kv.lua.values import Table, to_string
 from epaxos.kv.parse.commands import arity_fits, packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE, Shape, Spec
 from epaxos.kv.scripting.journal import COPIED_A_STEP, Journal, size_of
-from epaxos.kv.scripting.values import LINE, fault, from_reply
+from epaxos.kv.scripting.values import LINE, fault, from_reply, table_with
 
 SINCE: Final = 2
 """The first cluster version with scripts."""
@@ -94,11 +94,11 @@ class Host:
     def perform(self, run: Run, command: Command, spec: Spec) -> Value:
         """Run a command and return its reply. Raises UndeclaredKey if the script must not touch what it does."""
         if self._store.prefixes and (error := refusal_reason(self._store.prefixes, command)):
-            return fault(error)
+            return fault(run, error)
         is_fast, steps = "fast" in spec.flags, _CALL_STEPS
         for _, flags, key, payload in command:
             if not flags & READ and not self.may_write:
-                return fault(b"ERR Write commands are not allowed from read-only scripts.")
+                return fault(run, b"ERR Write commands are not allowed from read-only scripts.")
             if flags & WHOLE:
                 steps += self._enter_all(run, command[0].op, flags, is_fast=is_fast)
                 continue
@@ -175,21 +175,21 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     """Run a command. Return its reply, or a table with the field `err`."""
     host: Host = run.host
     if not arguments:
-        return fault(b"ERR Please specify at least one argument for this redis lib call")
+        return fault(run, b"ERR Please specify at least one argument for this redis lib call")
     run.surcharge(_WORD_STEPS * len(arguments))
     args: list[bytes] = []
     for argument in arguments:
         arg = to_word(argument)
         if arg is None:
-            return fault(b"ERR Lua redis lib command arguments must be strings or integers")
+            return fault(run, b"ERR Lua redis lib command arguments must be strings or integers")
         args.append(arg)
     run.surcharge(2 * _CALL_STEPS, sum(map(len, args)))
     name = args[0].lower()
     spec = TABLE.get(name)
     if spec is None or name in _HIDDEN or (spec.op and OPERATIONS[spec.op].since > host.version):
-        return fault(b"ERR Unknown Redis command called from script")
+        return fault(run, b"ERR Unknown Redis command called from script")
     if not arity_fits(spec.arity, len(args)):
-        return fault(b"ERR Wrong number of args calling Redis command from script")
+        return fault(run, b"ERR Wrong number of args calling Redis command from script")
     if spec.shape is Shape.LOCAL or "noscript" in spec.flags:
         return _local(run, name, args)
     if "readonly" not in spec.flags:  # the store, the journal or the list of messages may keep each word
@@ -202,7 +202,7 @@ def _perform(run: Run, arguments: list[Value]) -> Value:
     if isinstance(command, Blocking):
         command = command.first
     if OPERATIONS[command[0].op].since > host.version:
-        return fault(b"ERR syntax error")  # as releases say that do not know the option
+        return fault(run, b"ERR syntax error")  # as releases say that do not know the option
     return host.perform(run, command, spec)
 
 
@@ -210,12 +210,13 @@ def _local(run: Run, name: bytes, args: Sequence[bytes]) -> Value:
     """Return the reply to a command that a replica answers alone. Few of them have a meaning in a script."""
     if name == b"time":
         seconds, ms = divmod(run.host.now_ms, 1000)
+        run.create(TABLE_OBJECTS + 2 * ENTRY_OBJECTS)
         return Table([b"%d" % seconds, b"%d" % (ms * 1000)])
     if name == b"echo":
         return args[1]
     if name == b"ping" and len(args) < 3:
         return args[1] if len(args) > 1 else from_reply(run, replies.status(b"PONG"))
-    return fault(b"ERR This Redis command is not allowed from script")
+    return fault(run, b"ERR This Redis command is not allowed from script")
 
 
 def call(run: Run, arguments: list[Value]) -> list[Value]:
@@ -247,17 +248,15 @@ def error_reply(run: Run, arguments: list[Value]) -> list[Value]:
     """Return an error for the client. One without a code gets ERR."""
     text = _one_string(run, arguments)
     if text is None:
-        return [fault(_WRONG)]
+        return [fault(run, _WRONG)]
     text = text.removeprefix(b"-")
-    return [fault(text if b" " in text else b"ERR " + text)]
+    return [fault(run, text if b" " in text else b"ERR " + text)]
 
 
 def status_reply(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a status line for the client."""
     text = _one_string(run, arguments)
-    table = Table()
-    table.hash[b"err" if text is None else b"ok"] = _WRONG if text is None else text.translate(LINE)
-    return [table]
+    return [fault(run, _WRONG) if text is None else table_with(run, b"ok", text.translate(LINE))]
 
 
 def hashed_text(value: Value) -> bytes | None:
@@ -268,7 +267,7 @@ def hashed_text(value: Value) -> bytes | None:
 def sha1hex(run: Run, arguments: list[Value]) -> list[Value]:
     """Return the SHA1 of a string."""
     if len(arguments) != 1:
-        raise LuaError(fault(b"ERR wrong number of arguments"), 0)
+        raise LuaError(fault(run, b"ERR wrong number of arguments"), 0)
     text = run.rules.pick(hashed_text)(arguments[0]) or b""
     run.work(len(text) // BYTES_A_STEP)
     return [sha1(text)]
@@ -277,9 +276,9 @@ def sha1hex(run: Run, arguments: list[Value]) -> list[Value]:
 def setresp(run: Run, arguments: list[Value]) -> list[Value]:
     """Choose the dialect in which commands answer the script."""
     if len(arguments) != 1:
-        raise LuaError(fault(b"ERR redis.setresp() requires one argument."), 0)
+        raise LuaError(fault(run, b"ERR redis.setresp() requires one argument."), 0)
     if arguments[0] not in (2.0, 3.0):
-        raise LuaError(fault(b"ERR RESP version must be 2 or 3."), 0)
+        raise LuaError(fault(run, b"ERR RESP version must be 2 or 3."), 0)
     run.host.dialect = int(arguments[0])
     return []
 
@@ -287,7 +286,7 @@ def setresp(run: Run, arguments: list[Value]) -> list[Value]:
 def log(run: Run, arguments: list[Value]) -> list[Value]:
     """Do nothing: every replica would write the line, at its own time."""
     if len(arguments) < 2:
-        raise LuaError(fault(b"ERR redis.log() requires two arguments or more."), 0)
+        raise LuaError(fault(run, b"ERR redis.log() requires two arguments or more."), 0)
     return []
 
 

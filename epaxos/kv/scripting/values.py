@@ -7,7 +7,7 @@ from typing import Final
 
 from epaxos.kv import replies
 from epaxos.kv.lua.numbers import to_int
-from epaxos.kv.lua.run import LuaError, Run, Value
+from epaxos.kv.lua.run import ENTRY_OBJECTS, TABLE_OBJECTS, LuaError, Run, Value
 from epaxos.kv.lua.values import Table, table_of, to_string
 
 MAX_DEPTH: Final = 128
@@ -24,12 +24,14 @@ _STRING: Final = ord("$")
 _MINUS: Final = ord("-")
 
 
-def fault(text: bytes) -> Table:
+def fault(run: Run, text: bytes) -> Table:
     """Return an error as a script sees it."""
-    return _field(b"err", text)
+    return table_with(run, b"err", text)
 
 
-def _field(name: bytes, value: Value) -> Table:
+def table_with(run: Run, name: bytes, value: Value) -> Table:
+    """Return a new table with one field."""
+    run.create(TABLE_OBJECTS + ENTRY_OBJECTS)
     table = Table()
     table.hash[name] = value
     return table
@@ -63,17 +65,17 @@ class _Reader:
         if kind == b":":
             return float(int(line))
         if kind == b"+":
-            return _field(b"ok", line)
+            return table_with(self._run, b"ok", line)
         if kind == b"-":
-            return fault(line)
+            return fault(self._run, line)
         if kind == b",":
-            return _field(b"double", float(line))
+            return table_with(self._run, b"double", float(line))
         if kind == b"#":
             return line == b"t"
         if kind == b"%":
-            return _field(b"map", self._pairs(int(line)))
+            return table_with(self._run, b"map", self._pairs(int(line)))
         if kind == b"~":
-            return _field(b"set", self._members(int(line)))
+            return table_with(self._run, b"set", self._members(int(line)))
         return self._array(int(line))
 
     def _string(self, size: int) -> Value:
@@ -152,7 +154,7 @@ class Replier:
 
     def _add(self, table: Table, depth: int) -> None:
         if depth > MAX_DEPTH:
-            raise LuaError(fault(b"ERR reached lua stack limit"), 0)
+            raise LuaError(fault(self._run, b"ERR reached lua stack limit"), 0)
         self._run.work(1 + len(table.array))
         head, elements = self._open(table)
         self._run.surcharge(_VALUE_STEPS * (2 + len(elements)), len(head))

@@ -140,10 +140,12 @@ HOARDS = (
     *("t = {t}", "t = {a = t}", "t[#t + 1] = n", "t[-n] = n", "local u = t t = function() return u end"),
     *("t[n] = ('a'):gmatch('')", "t[n] = cjson.decode('[[[[[]]]]]')", r"t[n] = cmsgpack.unpack('\145\145\145\144')"),
     *("redis.call('sadd', n, 1)", "redis.call('publish', 'c', n)", "t[n] = redis.call('time')"),
+    *(f"local u = redis.{made} u[next(u)] = t t = u" for made in ("status_reply('')", "pcall()", "call('time')")),
+    "redis.setresp(3) redis.call('zadd', 'z', 1, 1) t[n] = redis.call('zmscore', 'z'" + ", 1" * 200 + ")",
 )
 
 
-@pytest.mark.parametrize("statement", HOARDS)
+@pytest.mark.parametrize("statement", HOARDS, ids=lambda each: each[:70])
 def test_many_steps_do_not_let_a_script_fill_the_memory(statement: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("epaxos.kv.lua.run.OBJECTS", 10_000)
     source = f"local t = {{}} for n = 1, 1e9 do {statement} end".encode()
