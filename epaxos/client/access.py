@@ -81,6 +81,8 @@ class Encryption:
     def __init__(self, config: Config) -> None:
         self._tls = config.tls if config.tls is not None and config.tls.clients in ("required", "mutual") else None
         if self._tls is not None:
+            if not self._tls.trusts_system:  # name the file, or the system's CAs would take over while it is missing
+                self._tls = replace(self._tls, ca=os.path.abspath(self._tls.ca_path))
             self._contexts = {each: client_context(self._tls, checks_host=each) for each in (False, True)}
         self._by_host: set[Address] = set()
         """The addresses whose last certificate named no replica."""

@@ -226,6 +226,37 @@ async def test_a_client_works_behind_a_proxy_that_ends_tls(
             await kv.get("a")
 
 
+async def test_a_client_keeps_its_ca_when_the_file_is_gone(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The file is being replaced, or the program has changed its directory. The system's CAs must not take over."""
+    tls, own, public = TlsConfig(dir=tmp_path, peers="off"), Signed("own", is_ca=True), Signed("public", is_ca=True)
+    write_pem(tls.ca_path, own)
+    write_pem(tmp_path / "system.crt", public)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "system.crt"))
+    _client_context.cache_clear()
+    encryption = Encryption(replace(Config.parse(ALONE), tls=tls))
+    tls.ca_path.unlink()
+
+    async def open_with(issuer: Signed) -> None:
+        async def connect(address: object) -> trio.abc.Stream:
+            async def answer() -> None:
+                with suppress(trio.BrokenResourceError):
+                    await trio.SSLStream(theirs, context, server_side=True).do_handshake()
+
+            mine, theirs = stream_pair(Wire(), Wire())
+            nursery.start_soon(answer)
+            return mine
+
+        Signed("shop", issuer, host="shop.example").write(tls.pair("shop"))
+        (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*tls.pair("shop"))
+        await encryption.open(connect, Address("shop.example", 1), "")
+
+    await open_with(own)
+    with pytest.raises(OSError, match="not signed by a trusted CA"):
+        await open_with(public)
+
+
 @pytest.mark.parametrize("clients", ["required", "mutual"])
 async def test_a_public_certificate_serves_clients(
     autojump_clock: MockClock,
