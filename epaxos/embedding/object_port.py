@@ -2,7 +2,8 @@
 
 A call arrives as data. The replica decodes it, and proposes it as its own: with its keys, its time and its revision. So
 a client reaches only marked methods, and can put nothing into the log that the class of the replicas does not accept.
-The statements of a `SqliteMachine` come the same way.
+The statements of a `SqliteMachine` come the same way. A program must ask for all this with `clients=True`, since the
+client port of a released program could not change its state.
 """
 
 from __future__ import annotations

@@ -203,7 +203,10 @@ class FreedMemory:
         self._full_bytes = 0
 
     def measure(self, resident_bytes: int) -> int:
-        """Return the estimated number of reusable bytes. This walks the lists of both allocators."""
+        """Return the estimated number of reusable bytes. This walks the lists of both allocators.
+
+        They count as unused. Deletes seldom free a whole page, so writes would otherwise not return after them.
+        """
         malloc, returned_bytes = MALLOC.info(), MALLOC.returned_bytes()
         pool_bytes = max(0, resident_bytes + returned_bytes - malloc.arena - malloc.hblkhd)
         blocks = max(1, sys.getallocatedblocks())

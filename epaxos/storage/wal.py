@@ -22,7 +22,8 @@ crash interrupted, and recovery ends there.
 
 **Two copies.** No later batch vouches for the newest ones. Suppose that CA and VA acknowledge a SET and are killed, and
 a bit flips in VA's last batch. If VA took that for a torn write, then VA and IR would serve the old value. So every
-batch is written twice in a row, under one sync, and recovery takes whichever copy is intact.
+batch is written twice in a row, under one sync, and recovery takes whichever copy is intact. Releases that wrote
+one copy read such a file too, since they find batches by `sequence`.
 
 **A cut file.** The write of a batch also extends the file well beyond that batch (`file_bytes`). So a file that ends
 soon after a durable batch was cut, and recovery fails. A cut goes unseen only if it lies more than one step of growth

@@ -7,6 +7,9 @@
 A connection does not say which site it is from, or whether it came by Sentinel. So these rules hold for all Redis
 clients of a replica with `sentinel = true`. Native clients choose their replica themselves, and stale reads need no
 quorum, so their connections stay.
+
+A reply of `READONLY` would move only some clients, and would hide whether a write was applied. Inferring the setting
+from a question to Sentinel would let one client change what all others see.
 """
 
 from __future__ import annotations
