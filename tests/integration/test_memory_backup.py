@@ -115,6 +115,20 @@ async def test_a_database_commits_before_its_view_without_a_quorum(autojump_cloc
 
 
 @pytest.mark.trio
+async def test_a_backup_waits_for_a_snapshot_that_is_being_written(autojump_clock, make_config, tmp_path):
+    async with running(make_config(3), Viewed) as cluster, trio.open_nursery() as nursery:
+        await write(cluster, "CA", 0, 1)
+        cluster.disks["CA"].stick()
+        await cluster.replicas["VA"].snapshot(fresh=True)
+        await until(lambda: hasattr(cluster.machines["CA"], "view"))
+        nursery.start_soon(lambda: cluster.replicas["CA"].backup(tmp_path / "backup", from_memory=True))
+        await trio.sleep(2)
+        assert not (tmp_path / "backup").exists()
+        cluster.disks["CA"].release()
+    assert (tmp_path / "backup").exists()
+
+
+@pytest.mark.trio
 async def test_an_abandoned_backup_frees_its_view(autojump_clock, make_config):
     async with running(make_config(1), Viewed) as cluster:
         replica, machine = cluster.replicas["CA"], cluster.machines["CA"]
