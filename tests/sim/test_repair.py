@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from epaxos.engine.apply.applied_log import CUT
+from epaxos.engine.apply.applied_log import CUT, RESULTS, scc_key
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.epochs.record_keys import protocol_log, protocol_prefix
 from epaxos.engine.snapshot import repair
@@ -218,6 +218,18 @@ def test_a_start_passes_over_all_covered_entries_or_a_damaged_summary(protocol):
             cluster.sites[1].disk.damage(key)
         cluster.restart(1)
         assert balance(cluster, 1) == SOUND
+
+
+def test_a_start_with_a_database_passes_over_results_that_its_snapshot_has():
+    cluster = begun(databases=True, **RETAINING)
+    checkpoint(cluster)
+    cluster.crash(1)
+    disk = cluster.sites[1].disk
+    disk.write(WriteBatch(((key := scc_key(RESULTS, 1), b"results"),), (), 1))
+    cluster.sites[1].disk = disk.crash(1)
+    cluster.spoil(1, key)
+    cluster.restart(1)
+    assert balance(cluster, 1) == SOUND
 
 
 def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():

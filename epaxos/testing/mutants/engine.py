@@ -95,7 +95,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="forgotten-results",
         story="copies of a command that only the database of the state machine remembers get no result",
-        edits=(("epaxos.engine.apply.applier", "            self._recall_results()\n", ""),),
+        edits=(("epaxos.engine.apply.applier", "            self._recall_results(in_snapshot)\n", ""),),
         n=3,
     ),
     Mutant(

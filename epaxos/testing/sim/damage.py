@@ -98,14 +98,18 @@ class Damage:
         self._cluster.after(delay_us, self._scrub, node, node.incarnation)
 
     def _scrub(self, node: Node, incarnation: Incarnation) -> None:
-        """End a scrub. Some fail before they find anything, and some are followed by another."""
+        """End a scrub. Beside decay, some fail before they find anything, and some are followed by another.
+
+        Two scrubs bring a checkpoint. If all runs had them, that would hide a repair that does not ask for its own.
+        """
         self._scrubs -= 1
         if node.up and node.incarnation == incarnation:
-            is_whole = chance(self._rng, 0.7)
+            is_usual = Flaw.DECAY not in self._flaws or chance(self._rng, 0.4)
+            is_whole = is_usual or chance(self._rng, 0.5)
             for key in node.damaged() if is_whole else ():
                 node.put(Damaged(key, node.flaws[key] is Flaw.KEY))
             node.put(Scrubbed(is_whole))
-            if not is_whole or chance(self._rng, 0.5):
+            if not is_usual:
                 self.scrub_soon(node)
 
     # -- the end
