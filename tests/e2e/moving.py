@@ -10,8 +10,8 @@ import pytest
 import redis
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
-from epaxos.cli import import_keys
-from epaxos.cli.redis_connection import Source
+from epaxos.cli.importing import import_keys
+from epaxos.cli.importing.redis_connection import Source
 from epaxos.config import Config
 from epaxos.terminal.console import Console
 from tests.conftest import WITHIN_S

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 
-from epaxos.cli import import_keys, redis_values
+from epaxos.cli.importing import import_keys, redis_values
 from epaxos.kv import rebuild
 from tests.e2e.moving import run_here, source, store
 from tests.support.pairs import Pairs

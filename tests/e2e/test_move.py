@@ -19,8 +19,8 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.bench.harness.ports import free_ports
-from epaxos.cli import import_keys, redis_connection, redis_values
-from epaxos.cli.redis_connection import Source
+from epaxos.cli.importing import import_keys, redis_connection, redis_values
+from epaxos.cli.importing.redis_connection import Source
 from epaxos.client import Client
 from epaxos.errors import ConfigError, Refused
 from epaxos.terminal.console import Console, foreseen

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from epaxos import Client, ConfigError, Rejected, ResponseError
-from epaxos.cli.redis_connection import Connection
+from epaxos.cli.importing.redis_connection import Connection
 from epaxos.config.endpoints import client_config, of_endpoints
 from epaxos.errors import Refused
 from epaxos.testing.operations.world import FILE, World

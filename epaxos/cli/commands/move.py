@@ -48,8 +48,8 @@ def import_(
 
     Example: epaxos import redis://10.0.0.9/1 --prefix jobs:
     """
-    from epaxos.cli import import_keys
-    from epaxos.cli.redis_connection import Source
+    from epaxos.cli.importing import import_keys
+    from epaxos.cli.importing.redis_connection import Source
 
     choices = import_keys.Choices(os.fsencode(match), os.fsencode(prefix), **chosen)
     return import_keys.run(Source.parse(url), config_with(at, config_path, overrides), at, choices, Console(as_json))

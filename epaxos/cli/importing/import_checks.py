@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from epaxos.cli.redis_connection import Connection
+from epaxos.cli.importing.redis_connection import Connection
 from epaxos.cli.restore_keys import NAMED_MAX
 from epaxos.client.link import encode
 from epaxos.kv.keyspace.store import NAMES

@@ -22,10 +22,10 @@ import hiredis
 import trio
 
 from epaxos.cli.backup import working
-from epaxos.cli.import_checks import Checks, calls_of, numbers_of
-from epaxos.cli.import_large import Large, write_large
-from epaxos.cli.redis_connection import Connection, Source, connect_to_replica, is_error
-from epaxos.cli.redis_values import (
+from epaxos.cli.importing.import_checks import Checks, calls_of, numbers_of
+from epaxos.cli.importing.import_large import Large, write_large
+from epaxos.cli.importing.redis_connection import Connection, Source, connect_to_replica, is_error
+from epaxos.cli.importing.redis_values import (
     LENGTH,
     PAGE_BYTES,
     NotCopied,

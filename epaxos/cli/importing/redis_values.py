@@ -12,7 +12,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Any, Final
 
-from epaxos.cli.redis_connection import Connection, is_error
+from epaxos.cli.importing.redis_connection import Connection, is_error
 from epaxos.client.link import Word, encode
 from epaxos.kv.keyspace import stream_ids
 from epaxos.kv.keyspace.stream import MAX_ID, Pending, Stream

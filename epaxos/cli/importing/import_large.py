@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
-from epaxos.cli.redis_connection import Connection, is_error
-from epaxos.cli.redis_values import NotCopied
+from epaxos.cli.importing.redis_connection import Connection, is_error
+from epaxos.cli.importing.redis_values import NotCopied
 from epaxos.cli.restore_keys import TEMPORARY_TTL_MS
 from epaxos.client.link import Word, encode
 from epaxos.kv.rebuild import Write

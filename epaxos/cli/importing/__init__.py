@@ -1,0 +1,1 @@
+"""`epaxos import`: reads a running Redis, and copies its keys into a cluster."""
