@@ -86,6 +86,7 @@ class Agenda:
                     enter(round(1e6 * max(0, deadline_s)))
 
         vars(loop)["rouse"] = enter
+        loop.is_asleep = True  # only a loop that sleeps is roused, and `enter` never ends that
         enter()
         process.driver = cast(Any, turn).__self__
         try:
