@@ -236,3 +236,15 @@ def test_gevent_is_refused_before_the_first_call(monkeypatch):
         pass
     with pytest.raises(epaxos.ConfigError, match="gthread"), epaxos.SyncClient("127.0.0.1:1"):
         pass
+
+
+def test_exhausted_memory_ends_it_with_one_sentence(tmp_path):
+    program = """
+from unittest import mock
+from epaxos import cli
+with mock.patch("epaxos.cli.object_replica.serve", side_effect=MemoryError):
+    raise SystemExit(cli.main())
+"""
+    line = [sys.executable, "-c", program, "run", "epaxos:SqliteMachine", "--dev"]
+    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and done.stderr.splitlines()[-1].startswith("epaxos: out of memory"), done.stderr

@@ -77,6 +77,7 @@ def run(
     from epaxos.observe.levels import level_named
     from epaxos.observe.log import Log
     from epaxos.observe.outlet import unwaited
+    from epaxos.shell.watchdog import Watchdog
 
     cls, name = _imported(target), name or "dev"
     overrides = [*overrides, *([f"observe.log_level={log_level}"] if log_level else [])]
@@ -101,7 +102,8 @@ def run(
             opening = open_replica(reloads.live, name, partial(cls, Path(path, SQLITE_FILE)), **options)
         else:
             opening = replicate(cls, reloads.live, name, **options)
-        serve(opening, reloads, log, parent=parent, started=started)
+        with Watchdog().watching():
+            serve(opening, reloads, log, parent=parent, started=started)
 
 
 run.params += [each for each in replica.params if each.name not in _NOT_SHARED]
