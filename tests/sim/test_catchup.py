@@ -12,7 +12,9 @@ from epaxos.bench.__main__ import bench
 from epaxos.bench.experiments.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.cli.status import table
-from epaxos.topology import load
+from epaxos.command import Batch
+from epaxos.engine.submission import Limits
+from epaxos.topology import Matrix, load
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +65,31 @@ def test_what_a_returned_replica_is_asked_at_once_waits_for_links_and_for_no_tim
     _, second_us = sorted(2 * matrix.one_way_us("CA", site) for site in matrix.sites if site != "CA")[:2]
     took_us = [each.took_us for each in lab.asked]
     assert len(took_us) == 10 and max(us or SECOND_US for us in took_us) < second_us * 9 // 2 + 10_000
+
+
+def most_bytes_waiting(ahead_bytes: int) -> int:
+    """Let IR miss 30 MB of CA's writes to one key, between many small ones of VA. Return the most that it holds."""
+    limits = Limits(batch_commands=1, window=512, entangled_window=512, checkpoint_bytes=1 << 40)
+    limits = limits._replace(internal=limits.internal._replace(ahead_bytes=ahead_bytes, catch_up_ids=8))
+    near_us = ((0, 4_000, 4_000), (4_000, 0, 4_000), (4_000, 4_000, 0))
+    lab = VirtualBench(Matrix(name="near", sites=("CA", "VA", "IR"), rtt_us=near_us), limits=limits)
+    lab.at(LINKS_UP_US, lab.cut_power, 2)
+    for number in range(1_000):
+        at_us = LINKS_UP_US + SECOND_US + number * 10_000
+        lab.at(at_us, lab.ask, int(number % 10 != 0), b"k", bytes(1 if number % 10 else 300_000))
+    lab.run_until(at_us + SECOND_US)
+    lab.restart(back := lab.nodes[2])
+    most_bytes = 0
+    while back.engine.applier.commands < lab.nodes[0].engine.applier.commands:
+        lab.run_until(lab.now_us + 5_000)
+        assert lab.now_us < at_us + 10 * SECOND_US
+        payloads = back.engine.applier.payloads.values()
+        most_bytes = max(most_bytes, sum(len(each.data) for each in payloads if isinstance(each, Batch)))
+    return most_bytes
+
+
+def test_a_lane_of_large_writes_waits_for_a_lane_of_many_small_ones() -> None:
+    assert most_bytes_waiting(1 << 20) < 4 << 20 < 16 << 20 < most_bytes_waiting(1 << 40)
 
 
 def own_or_shared(site: int, number: int) -> bytes:
