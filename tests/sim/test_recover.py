@@ -19,11 +19,12 @@ from epaxos.command import HEADER
 from epaxos.errors import StorageError
 from epaxos.kv.machine import PyKv
 from epaxos.packing import unpack_commands
-from epaxos.protocols.registry import PROTOCOLS
+from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.testing.byhand import LETTERS
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.sim.trace import Trace
 from epaxos.testing.sim.world import KV, World
+from tests.support.packages import mencius, offering
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +70,7 @@ class Doomed(World):
     """Checks a recovery right after some replies and each change. The run itself does not notice."""
 
     def __init__(self, seed, protocol, n):
-        spec = PROTOCOLS[protocol]
+        spec = spec_of(protocol)
         super().__init__(seed, spec.build, n=n, play=KV, without=frozenset(), trace=Trace(None), spec=spec)
         self.label, self.rng, self.seen = (seed, protocol, n), Random(seed), Counter()
         self.due, self.epoch = self.rng.randint(1, 10), 0
@@ -106,7 +107,7 @@ class Doomed(World):
         assert max(machine.names.values(), default=1) == 1, ("twice", where)
         assert not (report["complete"] and lost), ("lost", lost, where)
         last = recovery._last
-        needed = PROTOCOLS[last.protocol].quorums(last.n, last.options).election
+        needed = spec_of(last.protocol).quorums(last.n, last.options).election
         assert report["quorum"] or len(report["surviving_voters"]) < needed, ("stuck", where)
         if report["quorum"]:
             assert all(machine.replies[call.form.command] == call.reply for call in done), ("reordered", where)
@@ -130,6 +131,12 @@ def disasters(protocol, seeds, sizes=(3, 4, 5)):
 def test_the_report_of_a_recovery_is_true(protocol):
     seen = disasters(protocol, SEEDS)
     print(protocol, dict(seen))
+    assert 0 < seen["quorum"] < seen["disasters"]
+
+
+def test_the_report_is_true_for_a_protocol_that_salvages_nothing(tmp_path):
+    with offering(tmp_path, mencius(), mencius="epaxos_mencius:SPEC"):
+        seen = disasters("mencius", SEEDS)
     assert 0 < seen["quorum"] < seen["disasters"]
 
 
