@@ -28,7 +28,7 @@ def run(
 
 class _Run:
     def __init__(self, matrix: Matrix, protocol: str, leader: str | None, limits: Limits, script: Script) -> None:
-        self.matrix, self.script, self.leader = matrix, script, leader
+        self.matrix, self.protocol, self.script, self.leader = matrix, protocol, script, leader
         self.bench = VirtualBench(
             matrix,
             protocol=protocol,
@@ -66,7 +66,10 @@ class _Run:
         if self.leader is not None:
             led = {node.engine.protocol.status()["leader"] for node in self.bench.nodes}
             if led != {self.matrix.index(self.leader)}:
-                raise CellError(f"{self.leader} was not the leader at the beginning of the measurement")
+                raise CellError(
+                    f"{self.protocol} was not led by {self.leader} when the measurement began, "
+                    f"{WARMUP_S:g} s after the links came up: `config.preferred` must lead by then"
+                )
 
     def _kill(self, outage: Outage) -> None:
         self.bench.cut_power(self.matrix.index(outage.site))

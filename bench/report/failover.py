@@ -14,6 +14,7 @@ from epaxos.bench.report.faults import median_and_worst
 from epaxos.bench.report.findings import LAG_MAX_US, Table, real_or_virtual
 from epaxos.bench.report.page import folded, paragraph, table
 from epaxos.bench.report.plain import Key, Result
+from epaxos.protocols.registry import title_of
 from epaxos.terminal.tables import ABSENT, ms
 
 _OVER_SEEDS: Final = {
@@ -70,7 +71,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     """
     load, timelines = result["load"], [seeds[0] for seeds in _by_system(result).values()]
     first, second = (each["site"] for each in timelines[0]["outages"])
-    leader = next((each["leader"] for each in timelines if each["leader"]), None)
+    led = " and ".join(dict.fromkeys(title_of(each["protocol"]) for each in timelines if each["leader"] == second))
     yield "<h2>When a site dies</h2>"
     yield f"<p>{html.escape(_headline(timelines))}</p>"
     if load.get("seeds", 1) > 1:
@@ -81,7 +82,7 @@ def section(result: Result) -> Iterator[str | Chart]:
         f"{load['rate_per_s']:g} commands/s at each of {len(result['sites'])} sites"
         f"{capacity_words(result)}; open loop at equal intervals; {100 * load['shared']:g} % write one key from all"
         " sites, the others write keys of their own."
-        f" {first} is killed and comes back, then {second}{', which leads Raft' if second == leader else ''}; shaded"
+        f" {first} is killed and comes back, then {second}{led and f', which leads {led}'}; shaded"
         f" while dead. {in_words(result['backend']).capitalize()}.",
         "dim",
     )

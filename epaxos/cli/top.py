@@ -148,7 +148,9 @@ def _row(status: Status, rates: Sequence[float]) -> Row:
     # earlier releases lack these two fields
     recent, memory = status.get("recent", {}), status.get("memory", {})
     disk, detail, fast = status["disk"], status["detail"], recent.get("fast_share")
-    state = "leader" if detail.get("role") == "leader" else "ready"
+    voters = dict(enumerate(name for name, _ in status.get("voters", ())))
+    leads = detail["role"] == "leader" if "role" in detail else voters.get(detail.get("leader")) == status["name"]
+    state = "leader" if leads else "ready"
     return {
         "replica": name,
         "state": Text("not ready", "yellow") if why_not_ready(status) else Text(state, "green"),

@@ -61,6 +61,9 @@ async def test_verdicts_and_widths(autojump_clock: MockClock, make_config: MakeC
     assert Health.of([ca, va, dead]).summary == "degraded: 2 of 3 ready, no voter may fail"
     assert Health.of([ca, va, full]).faults == {"IR": "it takes no writes: its memory is full"}
     assert "down: 0 of 1 ready" in shown([dead], 80)
+    for lane in (0, 1, None):  # the protocol of a package says no more than this
+        least = {**ca, "detail": {"known": 0, "executed": 0, "leader": lane}}
+        assert ("leader" in shown([least], 120)) == (lane == 0)
     for width in (30, 50, 120):
         text = shown([dead, ca, earlier], width)
         assert "p50" in text and "…" not in text and "\x1b" not in text
