@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 
 from epaxos.errors import ConfigError
 from epaxos.imports import entry_points, resolve
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from epaxos.protocols.view import View
 
 Factory = Callable[["ProtocolConfig", "Random", "LogView"], tuple["Protocol", "Executor"]]
+Latency = Literal["nearest quorum", "through the leader"]
 
 
 class ProtocolSpec(NamedTuple):
@@ -53,7 +54,7 @@ class ProtocolSpec(NamedTuple):
     """If its options name a *fixed quorum*, the majority that decides hot keys: the function that reads its bitmap."""
     title: str = ""
     """Its name in sentences, if that is not `name`."""
-    latency: Literal["nearest quorum", "through the leader"] | None = None
+    latency: Latency | None = None
     """The model of a commit without conflicts: a round trip to the nearest commit quorum, from the client's replica or
     from the leader. Without a model, no tool prints a bound or plans a placement."""
     invariants: Sequence[str] = ()
@@ -62,7 +63,7 @@ class ProtocolSpec(NamedTuple):
     @property
     def is_built_in(self) -> bool:
         """False for the protocol of another package."""
-        return self.protocol_class.startswith("epaxos.")
+        return self.name in PROTOCOLS
 
     def quorums(self, n: int, options: bytes) -> Flexible:
         """Return the voters that a commit waits for, and those that a new leader or a recovery needs."""
@@ -201,8 +202,6 @@ def _foreign_codes() -> set[int]:
 
 def _checked(name: str, spec: object, others: Sequence[ProtocolSpec]) -> ProtocolSpec:
     """Return the spec of an entry point, with its code imported. Raises ConfigError if it cannot run beside others."""
-    from epaxos.storage.prefixes import PREFIXES
-
     if not isinstance(spec, ProtocolSpec) or spec.name != name:
         raise ConfigError(f"the entry point must be a ProtocolSpec with the name {name!r}")
     if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name) or name in ("all", "classic", "etcd"):
@@ -212,17 +211,32 @@ def _checked(name: str, spec: object, others: Sequence[ProtocolSpec]) -> Protoco
             raise ConfigError("another protocol has that name: rename or uninstall one")
         if taken := {*other.codes} & {*spec.codes}:
             raise ConfigError(f"{other.name} has the message code {min(taken)}: choose other codes, or uninstall one")
+    _check_fields(spec)
+    return spec
+
+
+def _check_fields(spec: ProtocolSpec) -> None:
+    from epaxos.storage.prefixes import PREFIXES
+
     if not {*spec.codes} <= {*FREE_CODES}:
         raise ConfigError(f"its message codes must lie between {FREE_CODES[0]} and {FREE_CODES[-1]}")
     for prefix in spec.prefixes:
+        if not isinstance(prefix, bytes):
+            raise ConfigError(f"the prefix {prefix!r} must be bytes, as keys are")
         if prefix in PREFIXES or not re.fullmatch(rb"[a-z]", prefix):
             taken_letters = b" ".join(PREFIXES).decode()
             raise ConfigError(f"the prefix {prefix!r} is taken or no small letter: the engine has {taken_letters}")
+    if spec.latency not in (None, *get_args(Latency)):
+        raise ConfigError(f"its latency must be None, {' or '.join(map(repr, get_args(Latency)))}")
+    if isinstance(spec.invariants, str):
+        raise ConfigError(f"its invariants must be a list of modules, such as [{spec.invariants!r}]")
     if spec.latency == "through the leader" and not spec.has_leader:
         raise ConfigError("a latency through the leader needs has_leader")
     for path in (spec.protocol_class, spec.executor_class, spec.view_class):
-        resolve(path)
-    return spec
+        if not isinstance(path, str) or ":" not in path:
+            raise ConfigError(f"{path!r} must be a text of the form 'module:Class'")
+        if missing := getattr(resolve(path), "__abstractmethods__", ()):
+            raise ConfigError(f"{path} must define {' and '.join(sorted(missing))}")
 
 
 def installed() -> dict[str, ProtocolSpec]:
@@ -239,9 +253,10 @@ def spec_of(name: str) -> ProtocolSpec:
     """Return the protocol of that name. Raises ConfigError for one that is not installed, or is refused."""
     spec = PROTOCOLS.get(name) or offered().get(name)
     if spec is None:
+        refusals = "".join(f". Besides, {each}" for each in offered().values() if isinstance(each, str))
         raise ConfigError(
             f"protocol {name!r} is not installed here; there are {', '.join(installed())}. "
-            "Choose one of them, or install the package or the release that has it"
+            f"Choose one of them, or install the package or the release that has it{refusals}"
         )
     if isinstance(spec, str):
         raise ConfigError(spec)

@@ -12,7 +12,7 @@ from epaxos.messages import TABLE
 from epaxos.protocols import interface, kit
 from epaxos.protocols.interface import Duty
 from epaxos.protocols.registry import PROTOCOLS, chosen, drawn, installed, spec_of
-from epaxos.testing.sim.seeds import run_seeds
+from epaxos.testing.sim.seeds import run_seed, run_seeds
 from epaxos.testing.sim.stages import kinds_of
 from epaxos.topology import Matrix, bounds
 from epaxos.topology.planner import plan
@@ -66,6 +66,14 @@ BROKEN = [
     (Duty.DECLARATIONS, ('b"l" + ', 'b"m" + ')),
     (Duty.DECLARATIONS, ("range(1, self.config.n)", "range(self.config.n)")),
     (Duty.DECLARATIONS, ("write_seq=self.saves", "write_seq=1000 - self.saves")),
+    (Duty.DECLARATIONS, ("        return []\n", "")),
+    (Duty.DECLARATIONS, ("[kit.Send(peers=(0,), message=entry)]", "[entry]")),
+    (Duty.DECLARATIONS, ("peers=(0,)", "peers=0")),
+    (Duty.DECLARATIONS, ("batch.data),)", "batch),)")),
+    (Duty.DECLARATIONS, ("id=kit.index_id(index)", "id=index")),
+    (Duty.DECLARATIONS, ("payload=batch, order", "payload=batch.data, order")),
+    (Duty.DECLARATIONS, (DECIDE, f'{DECIDE}, kit.SetTimer(timer="t", at_us=0.5)')),
+    (Duty.STATUS, (STATUS, STATUS + ' | {"leader": -1}'), ("codes=", "has_leader=True, codes=")),
     (Duty.STATUS, (STATUS, "{}")),
     (Duty.STATUS, (STATUS, STATUS + ' | {"own": self.own}')),
     (Duty.STATUS, ("codes=", "has_leader=True, codes=")),
@@ -77,6 +85,11 @@ def test_a_broken_duty_is_named(tmp_path, case):
     duty, *edits = case
     with relay(tmp_path, *edits):
         assert str(duty) in first_violation("relay", range(1, 30))
+
+
+def test_a_probe_that_misses_a_decision_is_found_before_a_client_suffers(tmp_path):
+    with relay(tmp_path, (PROPOSE, STALE_READ.replace("order=0", "order=self.known") + PROPOSE)):
+        assert "serves a probe at" in first_violation("relay", range(1, 30))
 
 
 def test_every_duty_is_written_and_checked():
@@ -98,6 +111,12 @@ def test_every_duty_is_written_and_checked():
         ([("from epaxos", "import missing\nfrom epaxos")], "No module named 'missing'"),
         ([("payload: kit", "batch: kit")], "with the name `payload`"),
         ([("codes=", 'latency="through the leader", codes=')], "needs has_leader"),
+        ([("codes=", 'latency="leader", codes=')], "'nearest quorum' or 'through the leader'"),
+        ([("codes=", 'invariants="relay", codes=')], "a list of modules"),
+        ([('{b"l"', '{"l"')], "must be bytes"),
+        ([("relay:Relay", "relay.Relay")], "'module:Class'"),
+        ([("def status", "def state")], "must define status"),
+        ([(" = kit.wire(kit.NUMBER)", "")], "index of Entry needs a kind"),
     ],
 )
 def test_a_faulty_package_is_refused_with_the_reason_and_disturbs_no_other(tmp_path, edits, reason):
@@ -107,6 +126,48 @@ def test_a_faulty_package_is_refused_with_the_reason_and_disturbs_no_other(tmp_p
             with pytest.raises(ConfigError, match=f"'relay' of relay:SPEC is refused: .*{reason}"):
                 ask()
         assert installed() == PROTOCOLS and before == TABLE
+
+
+def test_an_entry_point_under_another_name_is_pointed_out(tmp_path):
+    with offering(tmp_path, {"relay.py": RELAY}, mine="relay:SPEC"), pytest.raises(ConfigError, match=r"'mine' of"):
+        spec_of("relay")
+
+
+def test_a_package_that_offers_a_built_in_class_is_still_a_package():
+    assert not PROTOCOLS["raft"]._replace(name="mine").is_built_in
+
+
+NEVER = """
+from epaxos.testing.invariants import Invariant
+
+class Never(Invariant):
+    name = reason = "never"
+
+    def finished(self, final):
+        raise self.no("it was asked")
+"""
+
+
+def test_the_invariants_of_a_spec_are_checked_or_refused(tmp_path):
+    files = {"checks/__init__.py": "from checks.never import Never", "checks/never.py": NEVER}
+
+    def violation(module):
+        files["relay.py"] = edited(RELAY, ("codes=", f"invariants=[{module!r}], codes="))
+        (tmp_path / module).mkdir()
+        with offering(tmp_path / module, files, relay="relay:SPEC"):
+            return first_violation("relay", [1])
+
+    assert "it was asked" in violation("checks")
+    for module, reason in (("absent", "cannot be imported"), ("relay", "have no subclass")):
+        with pytest.raises(ConfigError, match=reason):
+            violation(module)
+
+
+def test_the_trace_has_the_events_and_effects_of_the_protocol(tmp_path):
+    lines = []
+    with relay(tmp_path):
+        run_seed(1, protocol="relay", n=3, without=kinds_of(["all"]), commands=1, sink=lines.append)
+    assert any(re.match(r" +1/1 steps Receive\(.* -> \[Save\(.*Decide\(", line) for line in lines)
 
 
 def test_two_packages_share_no_code_and_no_name(tmp_path):

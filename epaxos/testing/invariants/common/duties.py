@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import Final as Constant
+from collections.abc import Callable, Collection
+from itertools import chain
+from typing import Any, Final as Constant
 
-from epaxos.command import Batch, Payload
+from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.protocols.interface import (
     Credit,
+    Decide,
     Duty,
     Effect,
     Event,
@@ -21,8 +24,11 @@ from epaxos.protocols.interface import (
     Order,
     Propose,
     Protocol,
+    Read,
     Save,
     Send,
+    Serve,
+    SetTimer,
     Settle,
     Start,
 )
@@ -36,6 +42,34 @@ _POINTS_TO: Constant = {
     Duty.READS: ("stale_bound", "unlogged_reads", "read_leases"),
 }
 """The names of the invariants that fail when a duty is broken."""
+_FIELDS: Constant[dict[type, tuple[str, Callable[[Any], bool]]]] = {
+    Save: (
+        "puts must be pairs of bytes, and drops bytes",
+        lambda save: all(isinstance(each, bytes) for each in chain(*save.puts, save.drops)),
+    ),
+    Send: ("peers must be a tuple of lanes", lambda send: isinstance(send.peers, Collection)),
+    Decide: (
+        "id must be an index_id(…), and payload a Batch or NOP",
+        lambda decide: isinstance(decide.id, InstanceId) and (decide.payload is NOP or type(decide.payload) is Batch),
+    ),
+    SetTimer: ("at_us must be an int", lambda timer: isinstance(timer.at_us, int)),
+}
+"""The rule for the fields of an effect, and its test. Other values would fail later, deep in the engine."""
+
+
+def check_effects(incarnation: Incarnation, event: Event, effects: object) -> None:
+    """Raise Violation unless the result of a step is a list of effects that the engine can carry out."""
+
+    def broken(what: str) -> Violation:
+        return Violation(Duties.name, f"{incarnation} answers {type(event).__name__} with {what} ({Duty.DECLARATIONS})")
+
+    if not isinstance(effects, list | tuple):
+        raise broken(f"{effects!r}, which is no list")
+    for effect in effects:
+        if not isinstance(effect, Effect):
+            raise broken(f"{effect!r}, which is no effect")
+        if (rule := _FIELDS.get(type(effect))) and not rule[1](effect):
+            raise broken(f"{effect!r}, whose {rule[0]}")
 
 
 def duties_behind(violation: Violation) -> list[Duty]:
@@ -51,7 +85,7 @@ class Duties(Invariant):
     name = "duties"
     reason = "The engine relies on each of them, and the author of a protocol should not have to read it to learn so."
     inside = True
-    steps = (Start, Propose, Executed, Save, Send, Settle, Credit)
+    steps = (Start, Propose, Read, Executed, Save, Send, Serve, Settle, Credit)
 
     def __init__(self, record: Record) -> None:
         super().__init__(record)
@@ -63,6 +97,10 @@ class Duties(Invariant):
         """The batches that each replica may still propose."""
         self._open: dict[int, set[BatchNumber]] = {}
         """Those that it has proposed, and that have neither executed nor been settled."""
+        self._newest = 0
+        """The highest index at which any replica has decided a batch."""
+        self._probes: dict[BatchNumber, int] = {}
+        """For each open probe, that index when it began."""
         self._is_present = True
 
     def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
@@ -70,6 +108,8 @@ class Duties(Invariant):
             raise self._broken(Duty.AGREEMENT, f"{incarnation} decides {id_} a second time")
         self._deciders.add((incarnation, id_))
         self._decisions[id_] = (payload, order)
+        if isinstance(payload, Batch) and isinstance(order, int):
+            self._newest = max(self._newest, order)
 
     def stepped(self, incarnation: Incarnation, protocol: Protocol, what: Event | Effect) -> None:
         match what:
@@ -81,6 +121,12 @@ class Duties(Invariant):
             case Propose():
                 self._credit[incarnation.replica] -= 1
                 self._open[incarnation.replica].add(what.batch.name)
+            case Read():
+                self._probes[what.batch.name] = self._newest
+            case Serve(order=int(order)) if order < (least := self._probes.pop(what.name, 0)):
+                raise self._broken(
+                    Duty.READS, f"{incarnation} serves a probe at {order}, begun after {least} was decided"
+                )
             case Settle():
                 self._open[incarnation.replica].discard(what.name)
             case Executed():
@@ -110,6 +156,8 @@ class Duties(Invariant):
             raise self._broken(Duty.STATUS, f"the status lacks {' and '.join(sorted(missing))}")
         if "leader" in status and not self._spec.has_leader:
             raise self._broken(Duty.STATUS, "the status names a leader, and the spec lacks has_leader")
+        if status.get("leader") not in (None, *range(len(self.record.replicas()))):
+            raise self._broken(Duty.STATUS, f"the leader {status['leader']!r} is neither a lane nor None")
         try:
             json.dumps(status)
         except TypeError as error:
