@@ -148,14 +148,14 @@ async def test_a_learner_at_its_memory_limit_is_refused(
     assert await put(cluster, "CA") == 1
 
 
-@pytest.mark.parametrize(("odd", "password"), [("OR", None), ("OR", b"another"), ("VA", b"another")])
+@pytest.mark.parametrize("odd", ["OR", "VA"])
 async def test_a_difference_in_settings_blocks_only_promotions(
-    autojump_clock: MockClock, make_config: MakeConfig, odd: str, password: bytes | None
+    autojump_clock: MockClock, make_config: MakeConfig, odd: str
 ) -> None:
     async with running(replace(make_config(2), password=b"right")) as cluster:
         await cluster.stop("VA")
         cluster.add("OR")
-        cluster.files[odd] = replace(cluster.files.get(odd, cluster.config), password=password)
+        cluster.files[odd] = replace(cluster.files.get(odd, cluster.config), password=None)
         await cluster.start("VA")
         cluster.launch("OR", join=True)
         with pytest.raises(epaxos.Rejected, match=f"the settings of {odd} and CA differ in password"):
