@@ -61,7 +61,7 @@ async def test_a_stranded_replica_is_saved_only_by_name_and_replaces_no_checked_
 
 @pytest.mark.parametrize("protocol", ["epaxos", "paxos"])
 @in_a_world
-async def test_health_names_the_replica_to_pause_if_the_others_can_elect(world, protocol):
+async def test_health_names_the_replica_to_pause_if_the_others_are_a_quorum(world, protocol):
     async def fault():
         return (await world.run("health")).result["faults"]["R1"]
 
@@ -69,7 +69,7 @@ async def test_health_names_the_replica_to_pause_if_the_others_can_elect(world, 
     await world.found(3)
     damaged, leaderless = {"damage": "a record"}, {"not_ready_reason": "it knows no leader"}
     with reporting(R1=damaged, R2=leaderless, R3=leaderless):
-        assert ("pause R1" in await fault() and "R2 R3 can serve" in await fault()) == (protocol == "paxos")
+        assert "pause R1" in await fault() and "R2 R3 can serve" in await fault()
     with reporting(R1=damaged, R2=damaged):
         assert "pause" not in await fault()
     await world.stop(world.hosts[2])
