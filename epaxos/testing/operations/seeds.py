@@ -127,7 +127,10 @@ def run_seed(program: Program, seed: int, *, trace: bool = False) -> Result:
     """Run one seed. Nothing else may run in this process meanwhile: see `system.py`."""
     result = Result(seed, "", [], [])
     # Trio shuffles the tasks of one moment with a generator of its own, and has no public way to seed it.
-    with patch.multiple("trio._core._run", _r=random.Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True):
+    with (
+        patch.multiple("trio._core._run", _r=random.Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True),
+        patch("signal.set_wakeup_fd", return_value=-1),  # a real signal would wake a task, and shift the random order
+    ):
         try:
             # An interrupt goes to the main task only: a virtual process would take it for its own.
             main, clock = partial(_main, program, result, trace), MockClock(autojump_threshold=0)
