@@ -29,7 +29,7 @@ from epaxos.sqlite.caller import serving
 from epaxos.sqlite.commands import HEAD_BYTES, KEY, QUERY, REFUSAL, TRIAL, WRITE, Head, Rows, parse
 from epaxos.sqlite.file import File
 from epaxos.sqlite.snapshots import copied_view, foreign_view
-from epaxos.sqlite.statements import Statements
+from epaxos.sqlite.statements import Full, Statements
 
 KEPT_BYTES_MAX: Final = 16 << 20
 """With this much in uncommitted commands, the machine asks for a commit."""
@@ -142,8 +142,9 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         finally:
             CALLS.pop(get_ident(), None)
 
-    def _apply(self, head: Head, command: bytes) -> bytes:
-        file = self._file
+    def _apply(self, head: Head, command: bytes, full: Full | None = None) -> bytes:
+        """With `full` the command runs a second time, and is refused if its rowids were the cause of that error."""
+        file, self._statements.full = self._file, full
         head = head._replace(time_ms=max(head.time_ms, file.time_ms))
         if head.kind == QUERY:
             try:
@@ -156,8 +157,13 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         try:
             file.set_time(head.time_ms)
             reply = self._reply(head, command)
+            if full is not None:
+                raise full
             file.check_deferred_keys()
         except BaseException as error:
+            if isinstance(error, Full) and full is None and not self._failure:
+                self._undo()
+                return self._apply(head, command, error)
             if head.kind == TRIAL or isinstance(error, Refused):
                 self._undo()
             else:

@@ -13,6 +13,9 @@ OWN_TABLE: Final = "_epaxos"
 """Its row 0 has the time of the last write, and its row 1 the position in the log."""
 ROWID_MAX: Final = 2**63 - 2**32
 """After the largest rowid SQLite draws random ones, or reports a full disk. So no row may come near it."""
+TOO_NEAR: Final = "a rowid of {} is too near to the largest, after which SQLite draws random ones"
+CRISIS_MAX: Final = 100
+"""The bound on `crisismerge` of FTS5. With far more it runs out of segments, and reports a full disk."""
 
 _FTS4: Final = ("content", "docsize", "segdir", "segments", "stat")
 _RTREE: Final = ("node", "parent", "rowid")
@@ -76,6 +79,13 @@ class Object(NamedTuple):
         words = tokens(self.sql)
         return next(next(words).strip("'\"`[]") for word in words if word == "using")
 
+    @property
+    def borrows_columns(self) -> bool:
+        """True for an FTS4 that names no columns. Each connection then takes those that its content has by then."""
+        if self.module != "fts4" or not _EXTERNAL.search(self.sql):
+            return False
+        return all(" = " in argument for argument in " ".join(tokens(self.sql)).split(" , "))
+
 
 class Schema:
     """The schema of one moment. SQLite's own mark of inner tables will not do: it depends on the connection's past."""
@@ -102,6 +112,11 @@ class Schema:
         """See `stored_calls`."""
         return {name for each in self.objects for name in stored_calls(each.sql)}
 
+    @property
+    def counted(self) -> set[str]:
+        """The tables with AUTOINCREMENT."""
+        return {name for name, table in self.tables.items() if "autoincrement" in tokens(table.sql)}
+
     def rowid(self, table: str) -> str | None:
         """Return a name for the rowid of a table: None if it has none, and empty if its columns have taken all."""
         if table not in self._rowids:
@@ -110,15 +125,28 @@ class Schema:
             self._rowids[table] = None if self._ask("SELECT 1 FROM pragma_table_list(?) WHERE wr", table) else free
         return self._rowids[table]
 
-    def rowid_fault(self, table: str) -> str:
-        """Return why replicas could not agree on the next rowid of a table, or an empty text."""
+    def faults(self) -> Iterator[str]:
+        """Yield why replicas could not work with this schema. Take only the first."""
+        for each in self.objects:
+            if each.type in ("table", "view") and each.name.lower().startswith("pragma_"):
+                yield f"{each.name} could hide a function of SQLite that the replica needs: choose another name"
+        for name, table in self.tables.items():
+            if table.borrows_columns:
+                yield f"{name} takes its columns from another table, which may change: name them"
+            if "_rowid_" in table.sql.lower() and self.rowid(name) == "":
+                yield f"{name} has the columns rowid, _rowid_ and oid, which hide its rowid: rename one"
+
+    def fault_of_rows(self, table: str) -> str:
+        """Return why later writes to a table could differ between replicas or stop them, or an empty text."""
         if table in self.virtual:
-            return next(filter(None, map(self.rowid_fault, self.virtual[table])), "")
-        if (rowid := self.rowid(table)) == "":
-            return f"{table} has the columns rowid, _rowid_ and oid, which hide its rowid: rename one"
-        column = "max(rowid, ifnull(seq, 0))" if table == "sqlite_sequence" else rowid
+            if (config := f"{table}_config") in self.virtual[table] and self._ask(
+                f"SELECT 1 FROM {quoted(config)} WHERE k = 'crisismerge' AND v > ?", CRISIS_MAX
+            ):
+                return f"crisismerge of {table} is at most {CRISIS_MAX}, or the index may run out of segments"
+            return next(filter(None, map(self.fault_of_rows, self.virtual[table])), "")
+        column = "max(rowid, ifnull(seq, 0))" if table == "sqlite_sequence" else self.rowid(table)
         is_near = column and self._ask(f"SELECT 1 FROM {quoted(table)} WHERE {column} >= ? LIMIT 1", ROWID_MAX)
-        return f"a rowid of {table} is too near to the largest, after which SQLite draws random ones" if is_near else ""
+        return TOO_NEAR.format(table) if is_near else ""
 
     def children(self, table: str) -> list[tuple[str, str]]:
         """Return the other tables with a foreign key to this one, each with its ON DELETE."""

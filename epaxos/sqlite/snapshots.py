@@ -80,8 +80,9 @@ def _reader(path: Path) -> sqlite3.Connection:
 
 
 def _faults(schema: Schema) -> Iterator[str]:
+    yield from schema.faults()
     with closing(sqlite3.connect(":memory:")) as empty:
-        for each in sorted(schema.objects, key=lambda each: (each.type != "table", each.module)):
+        for each in schema.objects:
             if each.module not in ("", *MODULES):
                 yield f"{each.name} is a virtual table of {each.module}, and not of {', '.join(MODULES)}"
             try:
@@ -90,7 +91,7 @@ def _faults(schema: Schema) -> Iterator[str]:
             except sqlite3.OperationalError as error:  # it needs a function or a collation of the old program
                 yield f"{each.name}: {error}"
     yield schema.broken_key()  # SQLite only counts violations, so mending an old one would excuse a new one
-    yield from map(schema.rowid_fault, schema.tables)
+    yield from map(schema.fault_of_rows, schema.tables)
 
 
 def fill(db: sqlite3.Connection, chunks: Iterable[bytes]) -> None:
@@ -105,6 +106,7 @@ def fill(db: sqlite3.Connection, chunks: Iterable[bytes]) -> None:
 def dump(db: sqlite3.Connection) -> Dump:
     """Yield the chunks of a database that does not change meanwhile.
 
+    A table's rows come before its triggers, which are younger. Any other order would show in `sqlite_master`.
     Of the inner tables only `_content` is compared, since the others depend on SQLite's version.
     """
     schema = Schema(db)
@@ -113,21 +115,22 @@ def dump(db: sqlite3.Connection) -> Dump:
     ((user_version,),) = db.execute("PRAGMA main.user_version")
     yield True, _statement(f"REPLACE INTO {OWN_TABLE} VALUES (0, {time_ms:d})")
     yield True, _statement(f"PRAGMA user_version = {user_version:d}")
-    for name, table in schema.tables.items():
-        if not name.startswith("sqlite_") and name not in schema.inner and name not in schema.virtual:
-            yield True, _statement(table.sql)
+    for type_, name, sql in schema.objects:
+        if name == "sqlite_stat1":
+            yield True, _statement("ANALYZE sqlite_master")  # the only way to create it
+        elif type_ != "table":
+            yield True, _statement(sql)
+        elif name in schema.virtual:
+            yield True, _statement(sql)
+            for each in schema.virtual[name]:  # FTS3 creates one of them late
+                yield False, _statement(schema.tables[each].sql.replace("TABLE", "TABLE IF NOT EXISTS", 1))
+                yield from ((each.endswith("_content"), chunk) for chunk in _replaced(db, schema, each))
+        elif not name.startswith("sqlite_") and name not in schema.inner:
+            yield True, _statement(sql)
             yield from ((True, chunk) for chunk in _rows(db, schema, name))
-    for name, inner in schema.virtual.items():
-        yield True, _statement(schema.tables[name].sql)
-        for each in inner:  # FTS3 creates one of them late
-            yield False, _statement(schema.tables[each].sql.replace("TABLE", "TABLE IF NOT EXISTS", 1))
-            yield from ((each.endswith("_content"), chunk) for chunk in _replaced(db, schema, each))
-    if "sqlite_stat1" in schema.tables:
-        yield True, _statement("ANALYZE sqlite_master")  # the only way to create it
     for name in ("sqlite_sequence", "sqlite_stat1"):
         if name in schema.tables:
             yield from ((True, chunk) for chunk in _replaced(db, schema, name))
-    yield from ((True, _statement(each.sql)) for each in schema.objects if each.type != "table")
 
 
 def _statement(sql: str) -> bytes:

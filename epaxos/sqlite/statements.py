@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cached_property
-from itertools import count
+from itertools import count, product
 from time import monotonic
 from typing import Final, NoReturn
 
@@ -18,7 +18,7 @@ from epaxos.errors import MachineError, Refused
 from epaxos.sqlite.commands import QUERY, WRITE, Arguments, Head, Rows, checked
 from epaxos.sqlite.file import LATCH
 from epaxos.sqlite.functions import Functions
-from epaxos.sqlite.schema import MODULES, OWN_TABLE, ROWID_MAX, Schema, quoted, stored_calls, tokens
+from epaxos.sqlite.schema import MODULES, OWN_TABLE, ROWID_MAX, TOO_NEAR, Schema, quoted, stored_calls, tokens
 from epaxos.sqlite.snapshots import size_of
 
 QUERY_MAX_S: Final = 5.0
@@ -56,6 +56,17 @@ _DENIED_FUNCTION: Final = "not authorized to use function"
 _IN_ANY_VERSION: Final = re.compile(r"already exists$|^duplicate column name")
 
 
+class Full(MachineError):
+    """SQLite reports a full disk. AUTOINCREMENT does so too, at every replica, after the largest rowid."""
+
+    def __init__(self, statement: int, tables: list[str]) -> None:
+        super().__init__("SQLite has failed: database or disk is full")
+        self.statement = statement
+        """Its number within the command."""
+        self.tables = tables
+        """Those with AUTOINCREMENT that it writes."""
+
+
 class Statements:
     """The statements of the program at one connection."""
 
@@ -64,8 +75,10 @@ class Statements:
         self.functions = Functions(db, self._refuse, self._is_stored)
         self.ending: Exception | None = None
         """The error that ends the command, even if `run` catches it."""
+        self.full: Full | None = None
+        """The error with which this command has ended before. It runs again only to find the cause."""
         self._head = Head(QUERY, 0, b"", 0, 0)
-        self._result_bytes = 0
+        self._statement = self._result_bytes = 0
         self._has_defined = self._is_rebuilding = False
         self._sql = self._word = ""
         self._watched: Schema | None = None
@@ -89,7 +102,7 @@ class Statements:
 
     def begin(self, head: Head) -> None:
         """Begin a command."""
-        self._head, self.ending, self._result_bytes = head, None, 0
+        self._head, self.ending, self._statement, self._result_bytes = head, None, 0, 0
         self._has_defined = self._is_rebuilding = False
         self.functions.begin(head.time_ms, head.seed)
         if head.kind != WRITE:
@@ -118,6 +131,7 @@ class Statements:
             raise self.ending
         sql, arguments = checked((sql, arguments))
         self._sql, self._word = sql, next(tokens(sql), "")
+        self._statement += 1
         try:
             self._admit(sql, arguments)
             return self._query(sql, arguments) if self._head.kind == QUERY else self._write(sql, arguments)
@@ -164,6 +178,8 @@ class Statements:
     def _write(self, sql: str, arguments: Arguments) -> Rows:
         if self._word == "drop" and self._table:
             self._begin_rebuild(self._table)
+        if self.full is not None and self.full.statement == self._statement:
+            self._watch_rowids(self.full.tables)
         try:
             rows = self._run(sql, arguments)
         finally:  # INSERT OR FAIL keeps some rows
@@ -171,17 +187,35 @@ class Statements:
                 self._has_defined = True
                 self.forget_schema()
             if self.ending is None:
-                self._check_rowids()
-        if self._word == "alter" and "as" in tokens(sql):
-            self._compute_columns(self._table)
+                self._check_tables()
+        if self._word == "alter" and "add" in tokens(sql):
+            self._check_column(self._table)
         return rows
 
-    def _compute_columns(self, table: str) -> None:
-        """SQLite adds a generated column even if some row makes it fail. No replica could load such a row."""
-        found = self._db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 2", (table,)).fetchall()
+    def _watch_rowids(self, tables: list[str]) -> None:
+        """Refuse a large rowid as it is written. The error has left no trace of it, since it undoes the statement."""
+        for table, event in product(tables, ("INSERT", "UPDATE")):
+            why = TOO_NEAR.format(table).replace("'", "''")
+            self._db.execute(
+                f"CREATE TEMP TRIGGER {OWN_TABLE}_{next(self._numbers)} BEFORE {event} ON main.{quoted(table)} "
+                f"WHEN new.{self._schema.rowid(table)} >= {ROWID_MAX} BEGIN SELECT RAISE(ROLLBACK, '{why}'); END"
+            )
+
+    def _check_column(self, table: str) -> None:
+        """SQLite adds a column even if its expression fails for a row, or its default has the wrong type for STRICT.
+
+        No replica could load such a row from a snapshot.
+        """
+        column, type_, is_generated, is_strict = self._db.execute(
+            "SELECT c.name, lower(c.type), c.hidden, t.strict FROM pragma_table_xinfo(?1) c, pragma_table_list(?1) t "
+            "ORDER BY c.cid DESC",
+            (table,),
+        ).fetchall()[0]
+        sql = f"SELECT DISTINCT typeof({quoted(column)}) FROM {quoted(table)}" + " LIMIT 1" * (not is_generated)
         try:
-            for (column,) in found:
-                self._run(f"SELECT count({quoted(column)}) FROM {quoted(table)}", ())
+            for (found,) in self._run(sql, ()):
+                if is_strict and found != "null" and type_ != "any" and not found.startswith(type_):
+                    raise Refused(f"cannot store {found.upper()} value in {type_.upper()} column {table}.{column}")
         except Refused as error:
             self._end_with(error)
 
@@ -196,13 +230,10 @@ class Statements:
         if self._is_rebuilding:
             self._db.execute("PRAGMA defer_foreign_keys = ON")
 
-    def _check_rowids(self) -> None:
+    def _check_tables(self) -> None:
         schema = self._schema
-        if self._word in _DEFINING:  # only such a column can hide the rowid
-            tables = {name for name, table in schema.tables.items() if "_rowid_" in table.sql.lower()}
-        else:
-            tables = self._written & schema.tables.keys()
-        for why in filter(None, map(schema.rowid_fault, sorted(tables - schema.inner))):
+        written = sorted((self._written & schema.tables.keys()) - schema.inner)
+        for why in filter(None, schema.faults() if self._word in _DEFINING else map(schema.fault_of_rows, written)):
             self._end_with(Refused(why))
 
     # -- one statement
@@ -249,10 +280,8 @@ class Statements:
             self._end_with(MachineError(f"the query was interrupted after {QUERY_MAX_S:g} s: add an index, or a LIMIT"))
         if code == sqlite3.SQLITE_READONLY and head.kind == QUERY:
             raise Refused("a query only reads: pass this statement to `execute`") from None
-        if code == sqlite3.SQLITE_FULL:  # AUTOINCREMENT says so after the largest rowid
-            with suppress(sqlite3.Error):
-                if self._db.execute("SELECT last_insert_rowid()").fetchone()[0] >= ROWID_MAX:
-                    self._end_with(Refused("a rowid is too near to the largest"))
+        if code == sqlite3.SQLITE_FULL and (tables := sorted(self._written & self._schema.counted)):
+            self._end_with(Full(self._statement, tables))
         is_denied = code == sqlite3.SQLITE_AUTH or (code == sqlite3.SQLITE_ERROR and text.startswith(_DENIED_FUNCTION))
         if code not in _RESULTS or (is_denied and not self._why):  # an exception in the authorizer denies too
             self._end_with(MachineError(f"SQLite has failed: {error}"))

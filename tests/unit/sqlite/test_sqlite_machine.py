@@ -81,6 +81,13 @@ SNAPSHOTS = {
         ],
         ["INSERT INTO t_content VALUES ('ant')", "SELECT * FROM t('fox')"],
     ),
+    "order of the schema": (
+        [
+            *("CREATE VIRTUAL TABLE f USING fts5 (a)", "CREATE TABLE s (a)", "CREATE INDEX i ON s (a)"),
+            *("CREATE VIEW v AS SELECT 1", "CREATE TABLE t (a)"),
+        ],
+        ["SELECT name FROM sqlite_master"],
+    ),
     "time": (["SELECT 1"], ["SELECT datetime()"]),
     "page numbers": (
         ["CREATE TABLE s (a)", "CREATE TABLE t (a)", "DROP TABLE s"],
@@ -183,6 +190,14 @@ REFUSED = {
     ENDLESS.format("zeroblob(1e6)"): "ask with LIMIT",
     f"INSERT INTO t VALUES ({LARGEST})": "too near to the largest",
     f"INSERT INTO t VALUES ({LARGEST}), (NULL)": "too near to the largest",
+    f"INSERT INTO t VALUES ({LARGEST}), (3), (NULL)": "too near to the largest",
+    f"INSERT OR IGNORE INTO t VALUES ({LARGEST}), (3), (NULL)": "too near to the largest",
+    f"UPDATE t SET id = {LARGEST} WHERE id = 1": "too near to the largest",
+    "INSERT INTO notes (notes, rank) VALUES ('crisismerge', 2000)": "out of segments",
+    "CREATE TABLE pragma_table_xinfo (a)": "could hide",
+    "ALTER TABLE p RENAME TO Pragma_table_list": "could hide",
+    "CREATE VIRTUAL TABLE u USING fts4 (content=t, prefix='2,4')": "takes its columns",
+    "ALTER TABLE typed ADD b INT DEFAULT 'no'": "cannot store TEXT|type mismatch",
     f"INSERT INTO sqlite_sequence VALUES ('t', {LARGEST})": "too near to the largest",
     f"INSERT INTO notes (rowid, a) VALUES ({LARGEST}, '')": "too near to the largest",
     "CREATE TABLE u (rowid, _rowid_, oid)": "hide its rowid",
@@ -202,6 +217,13 @@ def test_a_refused_command_says_why_and_changes_nothing(new):
         *("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT)", PARENT, DEFERRED),
         *("CREATE TABLE child (t REFERENCES t ON DELETE CASCADE)", "CREATE VIRTUAL TABLE notes USING fts5 (a)"),
         *("CREATE VIRTUAL TABLE words USING fts5 (a, content = t)", "CREATE VIEW peek AS SELECT * FROM notes_data"),
+        "CREATE TRIGGER again AFTER UPDATE ON t BEGIN INSERT INTO t VALUES (NULL); END",
+        *(
+            "CREATE TABLE typed (a INT) STRICT",
+            "INSERT INTO typed VALUES (1)",
+            "ALTER TABLE typed ADD r REAL DEFAULT 1",
+        ),
+        *("ALTER TABLE typed ADD i INT DEFAULT '5'", "CREATE VIRTUAL TABLE named USING fts4 (id, content=t)"),
     )
     write(machine, "INSERT INTO t VALUES (1)", "CREATE TABLE counted (a DEFAULT (total_changes()))")
     before = read(machine.frozen_view())[0]
@@ -270,13 +292,14 @@ def test_the_machine_asks_for_a_commit_before_it_keeps_too_much(new, monkeypatch
     assert not machine.asks_for_commit
 
 
+@pytest.mark.parametrize("counter", ["", ", id INTEGER PRIMARY KEY AUTOINCREMENT"])
 @pytest.mark.parametrize("pragma", ["max_page_count = 20", "query_only = ON"])
-def test_a_failure_of_the_host_is_no_result_even_if_run_swallows_it(pragma, new):
-    machine = new("CREATE TABLE t (a)")
-    write(machine, "INSERT INTO t VALUES (1)")
+def test_a_failure_of_the_host_is_no_result_even_if_run_swallows_it(pragma, counter, new):
+    machine = new(f"CREATE TABLE t (a {counter})")
+    write(machine, "INSERT INTO t (a) VALUES (1)")
     machine._file.db.execute(f"PRAGMA {pragma}")
     with pytest.raises((epaxos.MachineError, sqlite3.OperationalError), match=r"full|readonly"):
-        run(machine, ["INSERT INTO t VALUES (zeroblob(999999))", "SELECT 1"])
+        run(machine, ["INSERT INTO t (a) VALUES (zeroblob(999999))", "SELECT 1"])
     with pytest.raises(epaxos.MachineError, match="cannot go on"):
         machine.commit(b"2")
 
