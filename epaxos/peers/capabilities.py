@@ -41,6 +41,12 @@ class PeerCapabilities:
         roster.me.report = roster.me.report._replace(capabilities=own)
         self.look()
 
+    @property
+    def is_mixed(self) -> bool:
+        """True if a voter or a connected learner has other capabilities than this replica."""
+        learners = {peer.report.capabilities for peer in self._roster.learners()}
+        return bool(self.differing or learners - {self._own, b""})
+
     def look(self) -> None:
         """React to a new report or epoch. A voter that has never reported capabilities counts as equal."""
         if not self._own:

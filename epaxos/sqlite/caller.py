@@ -53,7 +53,7 @@ class SqlCaller:
         self._check(call, signature)
         self.replica.dispatcher.demand_quorum()
         why = b""
-        if self.replica.dispatcher.differing_capabilities:
+        if self.replica.dispatcher.driver.capabilities.is_mixed:
             with suppress(Refused):  # it ran too long for a trial
                 why = await self.replica.read(self._command(TRIAL, call), reads=[KEY])
         command = self._command(REFUSAL, why) if why else self._command(WRITE, call)

@@ -154,6 +154,27 @@ async def test_a_mistake_at_a_newer_sqlite_stops_no_older_one(autojump_clock, ma
         ]
 
 
+@pytest.mark.trio
+async def test_a_mistake_stops_no_read_replica_with_an_older_sqlite(autojump_clock, make_config, monkeypatch):
+    class Newer(epaxos.SqliteMachine):
+        capabilities = b"SQLite 3.200.0"
+
+    classes, begin = iter([Newer] * 3), Statements.begin
+    async with three(make_config(3), lambda: next(classes, epaxos.SqliteMachine)()) as (cluster, handles):
+        cluster.add("SG")
+        cluster.launch("SG", read_replica=True)
+        await until(lambda: "SG" in cluster.replicas)
+        CALLERS[cluster.replicas["CA"]]._version = (3, 200)
+        older = cluster.machines["SG"]._statements
+        monkeypatch.setattr(
+            Statements, "begin", lambda self, head: begin(self, head if self is older else head._replace(minor=0))
+        )
+        with pytest.raises(epaxos.Refused, match="no such table"):
+            await handles["CA"].execute("DELETE FROM jobs")
+        await handles["CA"].execute(ADD, ["mail"])
+        assert await epaxos.until(epaxos.sql(cluster.replicas["SG"]).query, "SELECT what FROM job", stale=True)
+
+
 # -- real replicas
 
 
