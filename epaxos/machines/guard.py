@@ -122,8 +122,10 @@ class _Mark:
             self.count = int(self._execute("CREATE TABLE epaxos_guard.epaxos_mark AS SELECT 1 AS n") is not None)
             return True
         found = self._execute("UPDATE epaxos_guard.epaxos_mark SET n = n + 1 WHERE n = ?", self.count)
+        if found is None:  # the machine may allow no writes between its commands, as with `PRAGMA query_only`
+            return self._is_stored()
         self.count += 1
-        return found is not None and found.rowcount == 1
+        return found.rowcount == 1
 
     def _execute(self, sql: str, *arguments: int) -> sqlite3.Cursor | None:
         """Return None after an error: a rollback may have taken the table with it."""

@@ -60,6 +60,22 @@ def test_the_guard_warns_of_a_commit_and_lets_a_rollback_without_a_loss_pass(tmp
     assert len(warnings) == 1 and "a crash may repeat commands" in warnings[0]
 
 
+def test_the_guard_stops_no_machine_that_forbids_writes_after_a_command(tmp_path):
+    class Locking(Till):
+        def apply(self, command):
+            self.db.execute("PRAGMA query_only = OFF")
+            result = super().apply(command)
+            self.db.execute(f"PRAGMA query_only = {command == b'1'}")
+            return result
+
+    with closing(Locking(tmp_path / "till.db")) as machine:
+        guard = Guard(machine, pytest.fail)
+        for command in (b"5", b"1", b"5"):
+            guard.apply(command, is_query=False)
+        guard.commit(b"position")
+        assert machine.committed() == b"position"
+
+
 class Failing(Careless):
     """Cannot commit a total of 6, as with a deferred foreign key."""
 
