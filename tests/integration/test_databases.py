@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+import sys
 import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -176,6 +177,17 @@ async def test_a_backup_has_the_rows_from_before_the_first_command(alone, tmp_pa
         assert copy.total == 1005, "and `load_state` has committed"
     with closing(Till(tmp_path / "till.db")) as own, pytest.raises(epaxos.ConfigError, match="that of a replica"):
         epaxos.load_state(tmp_path / "backup", own)
+
+
+async def test_a_recovery_before_the_first_snapshot_says_that_it_lacks_those_rows(alone, tmp_path):
+    recover = [sys.executable, "-m", "epaxos", "recover", "CA", "--yes", "--force", "--out", "recovered"]
+    for machine in (founded_with(1000, tmp_path / "till.db"), None):
+        async with epaxos.open_replica(
+            alone, "CA", machine or Till(tmp_path / "till.db"), data=tmp_path / "CA"
+        ) as replica:
+            await (replica.propose(b"5") if machine else replica.backup(tmp_path / "backup"))
+        result = await trio.run_process(recover, cwd=tmp_path, capture_stdout=True)
+        assert (b"before the first command" in result.stdout) == bool(machine)
 
 
 async def test_a_new_replica_has_those_rows_and_serves_stale_reads(cluster_text, tmp_path):
