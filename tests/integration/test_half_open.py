@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import trio
 
 import epaxos
+from epaxos.embedding.releases.facts import announce
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.peers import connections
 from epaxos.security.authority import Authority
@@ -31,11 +33,13 @@ LOSERS = {
 """CA tells VA of the fact. Each entry names a connection, and which of its ends is lost."""
 FACTS = (
     "only the report",
+    "a passing value is announced",
     "memory fills",
     "memory is freed",
     "disk fills",
     "disk is freed",
     "epoch",
+    "a full voter is removed",
     "version",
     "restart",
     "certificates",
@@ -62,9 +66,19 @@ async def change(cluster, fact):
         set_memory(cluster, Pressure.FULL if fact == "memory fills" else Pressure.NONE)
     elif fact.startswith("disk"):
         cluster.disks["CA"].free_bytes = 10_000_000 if fact == "disk fills" else None
+    elif fact == "a passing value is announced":  # it comes and goes between two pings
+        driver = replica.dispatcher.driver
+        with patch.object(driver.membership, "_draining", ("a disk",)):
+            announce(driver, awaited_checkpoint=1)
+            announce(driver, awaited_checkpoint=0)
     elif fact == "epoch":
         with suppress(epaxos.Rejected, epaxos.Unknown, epaxos.ConfigError):
             await replica.switch_protocol("raft" if cluster.config.protocol == "epaxos" else "epaxos")
+    elif fact == "a full voter is removed":
+        while replica.dispatcher.driver.membership.is_voter:
+            with suppress(epaxos.Rejected, epaxos.Unknown, epaxos.ConfigError):
+                await cluster.replicas["VA"].remove_members("CA")
+            await trio.sleep(0.5)
     elif fact == "version":
         assert replica.finish_upgrade() == ""
     elif fact == "certificates":
@@ -93,6 +107,15 @@ async def lose(cluster, case):
         ends[way][end].lose()
 
 
+async def agree(cluster):
+    drivers = [replica.dispatcher.driver for replica in cluster.replicas.values()]
+    await trio.sleep(1)
+    with trio.move_on_after(AGREE_S):
+        while disagreements(drivers):  # noqa: ASYNC110
+            await trio.sleep(0.3)
+    assert not disagreements(drivers) and not cluster.failures
+
+
 async def run(config, case, seed):
     async with open_cluster(config, History, seed=seed) as cluster:
         set_world(cluster)
@@ -103,11 +126,13 @@ async def run(config, case, seed):
         await linked(cluster)
         if case["fact"].endswith("is freed"):
             await change(cluster, case["fact"].replace("is freed", "fills"))
+        elif case["fact"] == "a full voter is removed":
+            set_memory(cluster, Pressure.FULL)
         await trio.sleep(1.5)
         async with trio.open_nursery() as nursery:
             if case["changes"] == "before":
                 await change(cluster, case["fact"])
-                await trio.sleep(1)
+                await agree(cluster)
             nursery.start_soon(lose, cluster, case)
             if case["changes"] != "before":
                 await trio.sleep(
@@ -115,23 +140,18 @@ async def run(config, case, seed):
                 )
                 await change(cluster, case["fact"])
 
-        drivers = [replica.dispatcher.driver for replica in cluster.replicas.values()]
         with trio.move_on_after(REST_S):
             while any(map(is_half_open, cluster.network.ends.values())):  # noqa: ASYNC110
                 await trio.sleep(0.5)
-        await trio.sleep(1)
-        with trio.move_on_after(AGREE_S):
-            while disagreements(drivers):  # noqa: ASYNC110
-                await trio.sleep(0.3)
         assert not any(map(is_half_open, cluster.network.ends.values())), "an end keeps a dead connection"
-        assert not disagreements(drivers) and not cluster.failures
+        await agree(cluster)
         assert {replica.cluster_version for replica in cluster.replicas.values()} == {NEWEST_VERSION}
 
         for replica in cluster.replicas.values():  # the engines believe what the links do
             if case["fact"] == "memory fills":
                 with pytest.raises(epaxos.Rejected, match="no_memory"):
                     await replica.propose(b"write", writes=[b"k"])
-            elif case["fact"] != "disk fills":
+            elif case["fact"] != "disk fills" and replica.dispatcher.driver.membership.is_voter:
                 await replica.propose(b"write", writes=[b"k"])
 
 
