@@ -67,6 +67,7 @@ class Model:
             puts += [(b"many %d" % number, rng.randbytes(2)) for number in range(size - 1)]
         elif size is not None:
             key = b"sized %d" % rng.randrange(2)
+            puts.append((key + b"\0", b""))  # a scan that pauses after `key` must go on with the very next one
             if measure == "batch":
                 size -= _logged_bytes(write_batch(1, [*puts, (key, b"")], drops))
             puts.append((key, (rng.randbytes(251) * (size // 251 + 1))[:size]))

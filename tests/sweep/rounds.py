@@ -27,7 +27,9 @@ import trio
 
 from epaxos.errors import StorageError
 from epaxos.storage import crash_recovery, lmdb, syncer, wal_file, wal_store
+from epaxos.storage.crash_recovery import commit_all
 from epaxos.storage.identity import Owner, PeerRecord
+from epaxos.storage.stages import POSITION
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords, WalStore
 from tests.support.pairs import Pairs
@@ -78,6 +80,7 @@ class Life:
         ):
             held.enter_context(mock.patch.object(wal_file, "Syncer", partial(syncer.Syncer, **workers)))
             held.enter_context(mock.patch.object(os, "statvfs", self.disk.statvfs))
+            held.enter_context(mock.patch.object(crash_recovery, "commit_all", self._commit_recovered))
             mounted = held.enter_context(DirectoryVolume(self._path).open(OWNER, map_bytes=1 << 32))
             self._held = held.pop_all()
         self.store, self._history, self._peers = mounted.store, mounted.disk_history, mounted.peer_records
@@ -231,6 +234,11 @@ class Life:
             if not self.disk.has_failed_meta:
                 raise
 
+    def _commit_recovered(self, env, records) -> None:
+        """Only the last transaction of a recovery ends with a whole batch. The rest must outlast a power cut."""
+        assert POSITION in records or self.disk.is_synced(self._log), "a power cut could leave half a batch"
+        commit_all(env, records)
+
     def _meet(self) -> None:
         met = {f"peer {len(self._story)} {self._rng.random()}": PeerRecord(self._history.disk, 1)}
         with contextlib.suppress(StorageError):
@@ -287,6 +295,7 @@ class Sweep:
     def round(self, case: dict) -> dict:
         """Run a round, and return the conditions that it has reached."""
         signal.alarm(WITHIN_S)
+        print(".", end="", flush=True)
         if self._rounds % ROUNDS == 0:
             self.first_start(self._rng.choice(FAULTS))
         self._rounds += 1
@@ -404,6 +413,7 @@ def main(root: Path, seed: int, times: int) -> None:
     while faults := sweep.unswept("first start"):
         sweep.first_start(faults[0])
     sweep.end()
+    print()
     for (step, fault), calls in sorted(sweep.calls.items()):
         print(f"{fault} at each of the {calls} calls of a {step}")
         assert calls, "no call was intercepted"

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.watchdog import note_progress
+
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
 @pytest.mark.parametrize(("seed", "times"), [(1, 2), pytest.param(2, 20, marks=pytest.mark.slow)])
@@ -19,4 +21,9 @@ def test_no_fault_of_the_disk_loses_an_acknowledged_write(seed, times, tmp_path,
         ["cc", "-O1", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("intercept.c")], check=True
     )
     command = [sys.executable, "-m", "tests.sweep.rounds", tmp_path / "disk", str(seed), str(times)]
-    subprocess.run(command, cwd=repository, env=os.environ | {"LD_PRELOAD": str(library)}, check=True)
+    environment = os.environ | {"LD_PRELOAD": str(library)}
+    with subprocess.Popen(command, cwd=repository, env=environment, stdout=subprocess.PIPE) as sweep:
+        while output := sweep.stdout.read1():  # a dot for each round, so that a slow sweep does not count as hung
+            note_progress()
+            print(output.decode(), end="")
+    assert sweep.returncode == 0
