@@ -35,7 +35,8 @@ async def carrying(carrier):
     """Yield the function that carries a connection, and a nursery that ends with the block."""
     with closing(Loop()) as loop:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(loop.run, lambda: None)
+            loop.may_doze = True
+            nursery.start_soon(loop.run, loop.read_dozing)
             yield (loop.carry if carrier == "loop" else carry), nursery
             nursery.cancel_scope.cancel()
 
@@ -52,8 +53,8 @@ class Talker(Endpoint):
         self._tells_the_end = tells_the_end
         self._queue = deque()
 
-    async def run(self, carry, stream):
-        self.why = await carry(stream, self)
+    async def run(self, carry, stream, rest=b""):
+        self.why = await carry(stream, self, rest)
 
     def say(self, data, how="urgent"):
         self._queue.append((now_us() + 2_000 if how == "due later" else 0, data))
@@ -92,7 +93,8 @@ async def talk(case, security):
         carrying(case["carrier"]) as (carries, nursery),
     ):
         talker, neighbour = Talker(tells_the_end=case["tells the end"]), Talker(tells_the_end=True)
-        nursery.start_soon(talker.run, carries, far)
+        rest = await far.receive_some(1) if case["read before"] else b""  # as the handshake of peers leaves it
+        nursery.start_soon(talker.run, carries, far, rest)
         nursery.start_soon(neighbour.run, carries, others_far)
         await eventually(lambda: talker.heard == first and neighbour.heard)
 
@@ -126,6 +128,9 @@ async def talk(case, security):
                 talker.carrier.hold()
             sending.start_soon(send)
             await neighbour_is_served()
+            if case["dozes"]:
+                talker.carrier.doze()
+                await neighbour_is_served()
             if case["held"]:  # a task may be in the middle of one read
                 assert len(talker.heard) - len(first) <= (case["carrier"] == "tasks") * READ_BYTES
                 talker.carrier.resume()
@@ -139,6 +144,10 @@ async def talk(case, security):
             assert await receive(near, sum(map(len, output))) == b"".join(output)
             await eventually(lambda: talker.sent_bytes == talker.given_bytes)
             await eventually(lambda: talker.ends or case["end"] == "by the endpoint")
+            if case["held"]:  # an endpoint resumes whenever it has room again, also after the end of its input
+                talker.carrier.hold()
+                talker.carrier.resume()
+                await neighbour_is_served()
             assert talker.why is None, "a half-closed client may still wait for replies"
             talker.carrier.end(CLOSED)
             await eventually(lambda: talker.why == CLOSED)
@@ -153,11 +162,12 @@ async def test_all_bytes_arrive_in_order_and_a_stalled_connection_holds_up_no_ot
         first=(1, RECORD_BYTES + 1),
         input=SIZES,
         held=(False, True),
+        dozes=(False, True),
         output=SIZES,
         reader=("at the end", "between two", "stalls"),
         wake=("urgent", "not urgent", "due later"),
         end=("by the endpoint", "half close", "tls notice", "reset"),
-        **{"next output": SIZES, "tells the end": (False, True)},
+        **{"next output": SIZES, "tells the end": (False, True), "read before": (False, True)},
     )
     for case in pairs.cases(seed=1, times=2):
         print(case)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from itertools import count, product
 from unittest.mock import patch
 
 import pytest
@@ -10,7 +11,11 @@ import trio
 
 from epaxos.embedding import caller
 from epaxos.embedding.releases import stages
+from epaxos.embedding.releases.facts import facts_of
+from epaxos.embedding.releases.revisions import Revisions
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot import write_pace
+from epaxos.engine.snapshot.store import Snapshots
 from epaxos.messages import MAX_PART_BYTES
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import SYNC_US, until
@@ -50,9 +55,26 @@ async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
         await sites.start(cls, *names)
 
 
+def has_failed_idle(replica):
+    return replica.machine.is_saved and replica.status()["checkpoints"]["snapshot_failure"]
+
+
 async def act(sites, action, is_repeated):
     """Return the release that all replicas are to run in the end."""
     if action == "all stop":
+        await deploy(sites, DearShop, sites.names, is_repeated=is_repeated)
+    elif action == "all stop after a failed snapshot":  # and no call has written since
+        sites.is_open = False
+        with patch.object(Snapshots, "read", side_effect=OSError):
+            while not all(has_failed_idle(sites.replica(name)) for name in sites.names):
+                await sites.replica("CA").dispatcher.ask_packed(PACKED_CHECKPOINT)
+                await trio.sleep(0.1)
+        await deploy(sites, DearShop, sites.names, is_repeated=is_repeated)
+        sites.is_open = True
+    elif action == "the majority stops":  # a clean stop has all calls saved, so the last voter needs none
+        await sites.stop("IR", kill=True)
+        await sites.stop("CA")
+        await sites.stop("VA", kill=True)
         await deploy(sites, DearShop, sites.names, is_repeated=is_repeated)
     elif action == "new member":
         await sites.stop("CA", kill=True)
@@ -76,10 +98,18 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
     pairs = Pairs(
         work=SLOW_S,
         at=("CA", "all"),
-        action=("all stop", "one stops", "one is killed", "new member"),
+        action=(
+            "all stop",
+            "all stop after a failed snapshot",
+            "the majority stops",
+            "one stops",
+            "one is killed",
+            "new member",
+        ),
         is_repeated=(False, True),
     )
-    pairs.exclude(work="fetch", action="all stop")
+    pairs.exclude(work="fetch", action=["all stop", "all stop after a failed snapshot", "the majority stops"])
+    pairs.exclude(at="CA", action="the majority stops")
     for case in pairs.cases(seed=chance):
         print(case)
         more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
@@ -102,3 +132,21 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
             await sites.check()
         pairs.count(**case)
     pairs.check()
+
+
+async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_ones(autojump_clock):
+    """The disk of the replica syncs in each second of its own snapshot, and then no more."""
+    async with open_shop() as sites:
+        before = facts_of(sites.replica("CA").dispatcher.driver)._replace(now_s=0, checkpoint=7, newest=7, held=7)
+    for own_s, slowness in product((1, 2 * stages.STALL_S, 600), (0.5, 1, 2, 1000)):
+        deploy = stages.Deploy({})
+        deploy.stop(before)
+        deploy.step(before, Revisions(), False)
+        deploy.answered(True)
+        for now_s in count(1):
+            is_writing, is_held = now_s < own_s, now_s >= max(own_s, slowness * own_s)
+            facts = before._replace(now_s=now_s, durable=before.durable + min(now_s, own_s), is_writing=is_writing)
+            deploy.step(facts._replace(checkpoint=8, newest=8 - is_writing, held=7 + is_held), Revisions(), True)
+            if deploy.stage is stages.Stage.STOPPED:
+                break
+        assert is_held == (slowness <= 2) and now_s <= 2 * own_s + stages.STALL_S, (own_s, slowness)

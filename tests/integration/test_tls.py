@@ -359,8 +359,9 @@ async def test_a_failed_reload_keeps_the_old_certificates(
     before = cluster.replicas["VA"].status()["tls"]
     files = {path: path.read_bytes() for path in cluster.config.tls.pair("VA")}
     spoil(cluster.config, "VA", how)
-    await trio.sleep(3)
-    assert cluster.replicas["VA"].status()["tls"]["reload_error"] in said(cluster, "VA", "tls_reload_failed") != ""
+    await trio.sleep(5)
+    error = cluster.replicas["VA"].status()["tls"]["reload_error"]
+    assert error and error in said(cluster, "VA", "tls_reload_failed")
     await cluster.stop("CA")
     await cluster.start("CA")
     await linked(cluster)

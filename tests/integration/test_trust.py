@@ -21,7 +21,7 @@ from epaxos.net.encrypted import RECORD_BYTES, TlsStream
 from epaxos.observe.log import Log
 from epaxos.security import chains
 from epaxos.security.certificates import certificates_of, load
-from epaxos.security.tls import REVOKE_AFTER_S, Tls
+from epaxos.security.tls import LOOK_EVERY_S, REVOKE_AFTER_S, Tls
 from tests.conftest import MakeConfig
 from tests.support.certificates import Signed, write_pem
 
@@ -59,10 +59,16 @@ class End:
             return await self.tls.call(dial), called
 
     async def admit(
-        self, context: ssl.SSLContext, session: ssl.SSLSession | None = None
+        self, context: ssl.SSLContext, session: ssl.SSLSession | None = None, *, delay_s: float = 0
     ) -> tuple[trio.SSLStream, TlsStream | None]:
-        """Return both ends of a client's connection."""
+        """Return both ends of a client's connection. What the client sends takes `delay_s`."""
+
+        async def deliver_late() -> None:
+            await trio.sleep(delay_s)
+            await deliver()
+
         mine, theirs = trio.testing.memory_stream_pair()
+        deliver, mine.send_stream.send_all_hook = mine.send_stream.send_all_hook, deliver_late
         client = trio.SSLStream(mine, context)
         if session is not None:
             client.session = session
@@ -114,9 +120,10 @@ async def test_a_reload_closes_exactly_the_connections_that_a_handshake_would_re
     assert resumed.cipher.is_resumed
     streams = [first, resumed, (await own.call(other))[0], (await other.call(own))[1]]
     write_pem(own.files.ca_path, ROOT, *after)
-    await trio.sleep(REVOKE_AFTER_S + 6)
+    streams.append((await own.admit(context, delay_s=1.5 * LOOK_EVERY_S))[1])  # the reload comes in its handshake
     assert "tls_reloaded" in own.said.getvalue()
-    assert [await is_open(each) for each in streams] == [stays] * 4
+    await trio.sleep(REVOKE_AFTER_S + 6)
+    assert [await is_open(each) for each in streams] == [stays] * 5
 
 
 @pytest.mark.parametrize("expired", ["own", "issuing"])
