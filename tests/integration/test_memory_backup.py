@@ -70,8 +70,10 @@ async def test_health_names_the_replica_to_pause_if_the_others_are_a_quorum(worl
     damaged, leaderless = {"damage": "a record"}, {"not_ready_reason": "it knows no leader"}
     with reporting(R1=damaged, R2=leaderless, R3=leaderless):
         assert "pause R1" in await fault() and "R2 R3 can serve" in await fault()
-    with reporting(R1=damaged, R2=damaged):
-        assert "pause" not in await fault()
+    leader = (await world.run("status", "--at", "R1")).result[0]["detail"].get("leader")
+    with reporting(R1=damaged, R2=damaged, R3=damaged):  # only another leader can help
+        named = [name for name, text in (await world.run("health")).result["faults"].items() if "pause" in text]
+        assert named == ([] if protocol == "epaxos" else [f"R{leader + 1}"])
     await world.stop(world.hosts[2])
     with reporting(R1=damaged):
         assert "pause" not in await fault()

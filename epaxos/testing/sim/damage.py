@@ -147,11 +147,12 @@ class Damage:
         damaged = [node for node in cluster.nodes if node.unrepaired()]
         if not any(node.withheld for node in damaged):
             return None
-        if self._has_quorums(silent, damaged):
+        leading = [node for node in damaged if node.withheld and node.engine.protocol.status().get("role") == "leader"]
+        if paused := next((each for each in (damaged, leading) if each and self._has_quorums(silent, each)), None):
             if self._has_paused:
                 return None
             self._has_paused = True
-            for node in damaged:
+            for node in paused:
                 node.pause(cluster.now_us + REPAIR_US)
             return Excuse.PAUSED
         if silent:
