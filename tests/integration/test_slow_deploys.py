@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from itertools import count, product
+from itertools import chain, count, product
 from unittest.mock import patch
 
 import pytest
@@ -110,7 +110,9 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
     )
     pairs.exclude(work="fetch", action=["all stop", "all stop after a failed snapshot", "the majority stops"])
     pairs.exclude(at="CA", action="the majority stops")
-    for case in pairs.cases(seed=chance):
+    # The first stop leaves a fetch, whose pin must not keep the others from their last snapshot.
+    pinned = {"work": "fetch", "action": "the majority stops", "at": "all", "is_repeated": True}
+    for case in chain(pairs.cases(seed=chance), [pinned]):
         print(case)
         more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
         async with open_shop(protocol=protocol, delay_us=FAR_US if protocol == "raft" else 20_000, more=more) as sites:
@@ -130,7 +132,8 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
                 if sites.release[name] is not release:
                     await deploy(sites, release, [name])
             await sites.check()
-        pairs.count(**case)
+        if case is not pinned:
+            pairs.count(**case)
     pairs.check()
 
 

@@ -100,7 +100,7 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class Unpin:
-    """An input: a backup has ended, and its pins end with it."""
+    """An input: a backup has ended, or a peer is gone, and its pins end with it."""
 
     owner: PeerId
 
