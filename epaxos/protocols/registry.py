@@ -169,6 +169,10 @@ FREE_CODES: Final = range(112, 192)
 """The message codes that are left to packages."""
 
 
+class _Unfit(Exception):
+    """The reason why a package's protocol is refused."""
+
+
 @functools.cache
 def offered() -> Mapping[str, ProtocolSpec | str]:
     """Return the spec of each protocol that a package offers, or the reason why it is refused.
@@ -185,9 +189,9 @@ def offered() -> Mapping[str, ProtocolSpec | str]:
         try:
             spec = found[name] = _checked(name, resolve(path), others)
             for code in _foreign_codes() - before - {*spec.codes}:
-                raise ConfigError(f"its message {TABLE[code].__name__} has the code {code}, which it does not declare")
+                raise _Unfit(f"its message {TABLE[code].__name__} has the code {code}, which it does not declare")
         except Exception as error:  # noqa: BLE001 (the import runs code of the package)
-            cause = error if isinstance(error, ConfigError) else f"{type(error).__name__}: {error}"
+            cause = error if isinstance(error, _Unfit) else f"{type(error).__name__}: {error}"
             found[name] = f"protocol {name!r} of {path} is refused: {cause}"
             for code in _foreign_codes() - before:  # it may belong to a protocol that is not imported yet
                 del TABLE[code]
@@ -201,16 +205,16 @@ def _foreign_codes() -> set[int]:
 
 
 def _checked(name: str, spec: object, others: Sequence[ProtocolSpec]) -> ProtocolSpec:
-    """Return the spec of an entry point, with its code imported. Raises ConfigError if it cannot run beside others."""
+    """Return the spec of an entry point, with its code imported. Raises _Unfit if it cannot run beside others."""
     if not isinstance(spec, ProtocolSpec) or spec.name != name:
-        raise ConfigError(f"the entry point must be a ProtocolSpec with the name {name!r}")
+        raise _Unfit(f"the entry point must be a ProtocolSpec with the name {name!r}")
     if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name) or name in ("all", "classic", "etcd"):
-        raise ConfigError("a name has at most 32 small letters, digits and hyphens, and is not all, classic or etcd")
+        raise _Unfit("a name has at most 32 small letters, digits and hyphens, and is not all, classic or etcd")
     for other in others:
         if other.name == name:
-            raise ConfigError("another protocol has that name: rename or uninstall one")
+            raise _Unfit("another protocol has that name: rename or uninstall one")
         if taken := {*other.codes} & {*spec.codes}:
-            raise ConfigError(f"{other.name} has the message code {min(taken)}: choose other codes, or uninstall one")
+            raise _Unfit(f"{other.name} has the message code {min(taken)}: choose other codes, or uninstall one")
     _check_fields(spec)
     return spec
 
@@ -219,24 +223,24 @@ def _check_fields(spec: ProtocolSpec) -> None:
     from epaxos.storage.prefixes import PREFIXES
 
     if not {*spec.codes} <= {*FREE_CODES}:
-        raise ConfigError(f"its message codes must lie between {FREE_CODES[0]} and {FREE_CODES[-1]}")
+        raise _Unfit(f"its message codes must lie between {FREE_CODES[0]} and {FREE_CODES[-1]}")
     for prefix in spec.prefixes:
         if not isinstance(prefix, bytes):
-            raise ConfigError(f"the prefix {prefix!r} must be bytes, as keys are")
+            raise _Unfit(f"the prefix {prefix!r} must be bytes, as keys are")
         if prefix in PREFIXES or not re.fullmatch(rb"[a-z]", prefix):
             taken_letters = b" ".join(PREFIXES).decode()
-            raise ConfigError(f"the prefix {prefix!r} is taken or no small letter: the engine has {taken_letters}")
+            raise _Unfit(f"the prefix {prefix!r} is taken or no small letter: the engine has {taken_letters}")
     if spec.latency not in (None, *get_args(Latency)):
-        raise ConfigError(f"its latency must be None, {' or '.join(map(repr, get_args(Latency)))}")
+        raise _Unfit(f"its latency must be None, {' or '.join(map(repr, get_args(Latency)))}")
     if isinstance(spec.invariants, str):
-        raise ConfigError(f"its invariants must be a list of modules, such as [{spec.invariants!r}]")
+        raise _Unfit(f"its invariants must be a list of modules, such as [{spec.invariants!r}]")
     if spec.latency == "through the leader" and not spec.has_leader:
-        raise ConfigError("a latency through the leader needs has_leader")
+        raise _Unfit("a latency through the leader needs has_leader")
     for path in (spec.protocol_class, spec.executor_class, spec.view_class):
         if not isinstance(path, str) or ":" not in path:
-            raise ConfigError(f"{path!r} must be a text of the form 'module:Class'")
+            raise _Unfit(f"{path!r} must be a text of the form 'module:Class'")
         if missing := getattr(resolve(path), "__abstractmethods__", ()):
-            raise ConfigError(f"{path} must define {' and '.join(sorted(missing))}")
+            raise _Unfit(f"{path} must define {' and '.join(sorted(missing))}")
 
 
 def installed() -> dict[str, ProtocolSpec]:

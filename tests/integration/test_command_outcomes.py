@@ -182,6 +182,7 @@ async def test_a_change_that_may_have_happened_is_neither_done_nor_failed(
             assert (await world.run("protocol", protocol)).code == code, entered
     with mock.patch.object(members, "_reply", side_effect=Unknown("the request was lost")):
         assert "Nothing was changed" in await failure(world, EXIT_FAILED, "protocol", "raft", "--dry-run")
+    await trio.sleep(2)  # the last command has left before its change ended at R1
     with mock.patch.object(Changes, "_propose", without_r3):
         messages = await failure(world, EXIT_UNKNOWN, "members", "remove", "R2")
     assert "has no quorum without R3" in messages and "You can now stop" not in messages

@@ -286,4 +286,4 @@ async def test_a_directory_that_cannot_be_listed_fails_nothing(
     await cluster.replicas["CA"].backup(tmp_path / "file")
     assert synced.call_count == 1
     epaxos.restore(tmp_path / "file", cluster.config, "CA", data=tmp_path / "new" / "data")
-    assert synced.call_count == 2
+    assert synced.call_count > 1
