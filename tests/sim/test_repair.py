@@ -156,6 +156,25 @@ def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
     assert balance(cluster, 2) == SOUND
 
 
+def test_a_pull_gets_the_log_up_to_a_damaged_record_and_the_rest_from_another_peer():
+    """Without snapshots, as when too few voters have the state to confirm one."""
+    cluster = ByHand(3, protocol="raft", preferred=0, **RETAINING)
+    cluster.wake(0, "election")
+    run(cluster, 3)
+    cluster.crash(2)
+    for number in range(4):
+        cluster.submit(0, set_(f"k{number}", "v"))
+        run(cluster, 1)
+    last = cluster.sites[0].engine.protocol.status()["known"]
+    cluster.change(0)
+    run(cluster, 3)
+    cluster.sites[0].disk.damage(entry_key(last - 2))
+    cluster.sites[1].disk.damage(entry_key(last))
+    cluster.restart(2)
+    run(cluster, 10, lambda flight: not isinstance(flight.message, Kept | Part))
+    assert cluster.sites[2].engine.epoch == 1 and cluster.states()[2] == cluster.states()[0]
+
+
 def stranded(protocol):
     """Return a cluster whose third replica is down, and lacks a write whose record is damaged at the first."""
     cluster = ByHand(3, protocol=protocol, **RETAINING)

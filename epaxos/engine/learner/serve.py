@@ -236,7 +236,12 @@ class PullServer:
             if len(sccs) == self._sccs_max or self._epoch_log.at(number).number != held.epoch.number:
                 break
             if not all(id_ in held.executed for id_ in ids):
-                scc = self._scc(number, ids)
+                try:
+                    scc = self._scc(number, ids)
+                except SpoiledRecord:
+                    if not sccs:
+                        raise
+                    break  # another peer may have this one, and be damaged at an earlier one
                 room_bytes -= sum(ID_BYTES + len(bytes_of(payload)) for payload in scc.payloads)
                 if sccs and room_bytes < 0:
                     break
