@@ -175,12 +175,19 @@ class Damage:
         )
 
     def _has_sound_copy(self, key: bytes) -> bool:
-        """True if some voter can read the record, and has executed its command."""
+        """True if some voter can read the record, and has executed its command.
+
+        A voter that has left the epoch finds the record through its applied records, so these must be sound too.
+        """
         cluster, id_ = self._cluster, self._id_of(key)
         return any(
             node.me in cluster.epochs[cluster.latest.epoch].lanes
             and key not in node.flaws
             and node.disk.get(key) is not None
-            and (id_ is None or id_.epoch != node.engine.epoch or id_._replace(epoch=0) in node.executor.executed())
+            and (
+                id_._replace(epoch=0) in node.executor.executed()
+                if id_ is not None and id_.epoch == node.engine.epoch
+                else not any(each[:1] == APPLIED for each in node.withheld)
+            )
             for node in cluster.nodes
         )
