@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import socket
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -22,18 +23,18 @@ pytestmark = pytest.mark.trio
 
 
 class NameServer(trio.abc.HostnameResolver):
-    """Gives two addresses for every name. Replicas listen on the second one."""
+    """Gives `hosts` for every name, and is down without any. Replicas listen on 127.0.0.1."""
 
     def __init__(self, delay_s: float = 0) -> None:
         self.delay_s = delay_s
-        self.is_down = False
+        self.hosts = ["127.0.0.2", "127.0.0.1"]
         trio.socket.set_custom_hostname_resolver(self)
 
     async def getaddrinfo(self, host: Any, port: Any, *_: Any) -> Any:
         await trio.sleep(self.delay_s)
-        if self.is_down:
+        if not self.hosts:
             raise socket.gaierror(socket.EAI_AGAIN, "no name server")
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in self.hosts]
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> Any:
         raise NotImplementedError
@@ -60,16 +61,21 @@ async def test_a_lookup_may_take_longer_than_the_handshake() -> None:
             assert await replica.propose(b"x") == b"1"
 
 
-async def test_the_last_addresses_are_used_while_no_name_server_answers() -> None:
-    names, config = NameServer(), two_at("peer.test")
-    (listener,) = await tcp.TcpNetwork(config, 1).listen()
-    network = tcp.TcpNetwork(config, 0)
-    async with listener:
-        for names.is_down in (False, True):
-            async with await network.dial(1) as stream:
-                assert stream.socket.getpeername() == listener.socket.getsockname()
-        with pytest.raises(OSError, match="no name server"):
-            await tcp.TcpNetwork(config, 0).dial(1)
+async def test_a_call_goes_to_the_last_address_that_a_name_server_gave() -> None:
+    config = two_at("peer.test")
+    (here,) = await trio.open_tcp_listeners(port := config.replicas[1].peer.port, host="127.0.0.1")
+    (moved,) = await trio.open_tcp_listeners(port, host="127.0.0.2")
+    names = NameServer()
+    async with here, moved:
+        for answers in product(([], ["127.0.0.1"], ["127.0.0.2"]), repeat=3):
+            network, known = tcp.TcpNetwork(config, 0), []
+            for names.hosts in answers:
+                if known := names.hosts or known:
+                    async with await network.dial(1) as stream:
+                        assert stream.socket.getpeername() == (*known, port)
+                else:
+                    with pytest.raises(OSError, match="no name server"):
+                        await network.dial(1)
 
 
 @pytest.mark.parametrize(

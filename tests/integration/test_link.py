@@ -23,6 +23,7 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message, Part
 from epaxos.net.frames import PING, PONG, FrameReader, control, encode_control, encode_frame, with_checksum
 from epaxos.net.inbox import Inbox
+from epaxos.net.outbox import LARGE_BYTES
 from epaxos.observe.log import Log
 from epaxos.peers import connections, links, rollback_check
 from epaxos.peers.connections import PING_EVERY_US
@@ -253,17 +254,41 @@ async def test_what_is_sent_to_nobody_is_lost_and_counted(autojump_clock: MockCl
     assert ca.links.status()["IR"]["dropped"] == before + 1
 
 
+@pytest.mark.parametrize("size_bytes", [1, LARGE_BYTES])
+@pytest.mark.parametrize("first_copy", ["none", "queued", "on the way"])
 async def test_a_broken_link_is_made_again(
-    autojump_clock: MockClock, pair: tuple[Node, Node], network: LinkNetwork
+    autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery, first_copy: str, size_bytes: int
 ) -> None:
-    ca, va = pair
+    limits = LIMITS._replace(frame_bytes=QUEUE_BYTES)
+    ca, va = Node(network, CA, limits=limits, delays_us={VA: 50_000}), Node(network, VA, limits=limits)
+    network.delay(us=50_000)
+    for node in ca, va:
+        nursery.start_soon(node.links.run)
+    for node in ca, va:
+        await node.until(PeerUp)
+    message = Part(number=1, part=0, parts=1, data=bytes(size_bytes))
+    if first_copy != "none":
+        ca.send(VA, message)
+        await trio.sleep(0.075 if first_copy == "on the way" else 0)
     network.reset("CA", "VA")
     assert (await ca.until(PeerDown))[0].peer == VA
     assert (await ca.until(PeerUp))[0].peer == VA
+    ca.send(VA, message)
     await va.until(PeerUp)
-    ca.send(VA, nack(7))
-    assert await va.messages(1) == [nack(7)]
+    assert await va.messages(1) == [message]
     assert any(line.startswith("peer_down VA: ") for line in ca.log())
+
+
+@pytest.mark.parametrize("callers", [(), (CA,), (VA,), (CA, VA)])
+async def test_a_quorum_needs_both_directions(
+    autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery, callers: tuple[int, ...]
+) -> None:
+    nodes = Node(network, CA), Node(network, VA)
+    for each in callers:
+        nursery.start_soon(nodes[each].links.run)
+    for each in callers:
+        await nodes[each].until(Rtt)
+    assert [node.rollback_check.roster.has_quorum for node in nodes] == [len(callers) == 2] * 2
 
 
 async def test_pauses_between_attempts_grow_to_their_bound(

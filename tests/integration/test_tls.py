@@ -226,17 +226,16 @@ async def test_a_client_works_behind_a_proxy_that_ends_tls(
             await kv.get("a")
 
 
-async def test_a_client_keeps_its_ca_when_the_file_is_gone(
+async def test_a_client_trusts_the_last_ca_that_was_in_its_file(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The file is being replaced, or the program has changed its directory. The system's CAs must not take over."""
+    """The file is gone while it is replaced, or after a change of directory. The system's CAs must not take over."""
     tls, own, public = TlsConfig(dir=tmp_path, peers="off"), Signed("own", is_ca=True), Signed("public", is_ca=True)
     write_pem(tls.ca_path, own)
     write_pem(tmp_path / "system.crt", public)
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "system.crt"))
     _client_context.cache_clear()
     encryption = Encryption(replace(Config.parse(ALONE), tls=tls))
-    tls.ca_path.unlink()
 
     async def open_with(issuer: Signed) -> None:
         async def connect(address: object) -> trio.abc.Stream:
@@ -252,9 +251,15 @@ async def test_a_client_keeps_its_ca_when_the_file_is_gone(
         (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*tls.pair("shop"))
         await encryption.open(connect, Address("shop.example", 1), "")
 
-    await open_with(own)
-    with pytest.raises(OSError, match="not signed by a trusted CA"):
-        await open_with(public)
+    trusted, other = own, Signed("other", is_ca=True)
+    for listed in None, other, None, own, other:
+        tls.ca_path.unlink(missing_ok=True)
+        if listed is not None:
+            write_pem(tls.ca_path, trusted := listed)
+        await open_with(trusted)
+        for issuer in public, own if trusted is other else other:
+            with pytest.raises(OSError, match="not signed by a trusted CA"):
+                await open_with(issuer)
 
 
 @pytest.mark.parametrize("clients", ["required", "mutual"])

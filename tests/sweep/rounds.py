@@ -138,6 +138,14 @@ class Life:
             assert self.store.failure is None, self.store.failure
             assert self.store.durable == len(self.model.states) - 1
 
+    def free_and_close(self) -> None:
+        """Free space, and close before the owner has asked the WAL to try again. The table tries by itself."""
+        store, self.disk.is_full, self.disk.strike = self.store, False, None
+        self._while(lambda: store._stages.is_taking or (store.backlog_bytes and not store._wal.is_full))
+        may_fail = self.disk.has_failed_meta
+        self.stop("close")
+        assert may_fail or store.failure is None, store.failure
+
     def stop(self, how: str, strike: Strike | None = None) -> None:
         self._story.append(f"{how} with {self.model.durable} of {len(self.model.states) - 1} batches acknowledged")
         self._note(self.disk.strike)
@@ -316,8 +324,12 @@ class Sweep:
                 if life.store.failure is None and not life.disk.has_failed_meta:
                     life.work(case, again := self._strike_work(case))
                     life.go_on(again)
-            is_cut = case["fault"] == "power cut"
-            life.stop("power cut" if is_cut else rng.choice(CRASHES) if case["then"] == "go on" else case["then"])
+            if case["then"] == "free and close":
+                life.free_and_close()
+            elif case["fault"] == "power cut":
+                life.stop("power cut")
+            else:
+                life.stop(rng.choice(CRASHES) if case["then"] == "go on" else case["then"])
         if not life.has_sized:
             del reached["threshold"], reached["side"]
         if not strike.call:
@@ -379,14 +391,15 @@ def conditions() -> Pairs:
         worker=("compiled", "pure"),
         call=(*STORE_CALLS, "identity", "close"),
         fault=FAULTS,
-        then=("go on", "close", *CRASHES),
+        then=("go on", "close", "free and close", *CRASHES),
         damage=(*HARMLESS, *FATAL),
         start=("sound", *FAULTS),
     )
     pairs.exclude(fault="interrupted", call=["sync log", "sync data.mdb"])
     pairs.exclude(fault=list(CRASHES), then=["go on", "close"])
     pairs.exclude(fault="power cut", then="kill")
-    pairs.exclude(call="close", then=["go on", "close"])
+    pairs.exclude(fault=[each for each in FAULTS if each != "full"], then="free and close")
+    pairs.exclude(call="close", then=["go on", "close", "free and close"])
     return pairs
 
 

@@ -15,8 +15,8 @@ from epaxos.testing import MachineFault, check_versions
 TARIFFS = """
 RATES = {"day": 101}
 
-def fee(base=102):
-    return base + RATES["day"] + 103
+def fee(base=102, *, extra=126):
+    return base + extra + RATES["day"] + 103
 
 def unused():
     return 901
@@ -142,7 +142,7 @@ def guards(tmp_path, monkeypatch):
 
 def test_every_number_that_a_method_reaches_changes_its_pin_and_its_mark(guards):
     pin, mark = guards()
-    changed = {number: guards(str(number), "200") for number in range(101, 126)}
+    changed = {number: guards(str(number), "200") for number in range(101, 127)}
     assert [number for number, each in changed.items() if each[0] == pin or each[1] == mark] == []
 
 

@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+import threading
 from contextlib import closing, suppress
 
 import lmdb
@@ -110,17 +111,24 @@ def assert_not_read(store):
     assert list(scan_garbage(store, b"m", b"u")) == [(b"s", 0), (b"t", 6)]
 
 
-def test_an_unreadable_value_is_a_damaged_record_until_it_is_written_again(store, tmp_path, lose_sector):
-    lose_sector(3)
-    found, scrub = scrubbed(store)
-    assert (found, scrub.bad_page) == ([b"s"], "")
-    assert_not_read(store)
+@pytest.mark.parametrize("value", [b"new", None], ids=["written", "deleted"])
+@pytest.mark.parametrize("found_by", ["scrub", "start"])
+def test_an_unreadable_value_is_a_damaged_record_until_it_is_replaced(store, tmp_path, lose_sector, found_by, value):
     store.close()
+    committed = threading.Event()
+    if found_by == "start":
+        lose_sector(3)
+    with closing(Table.open(tmp_path, wake=committed.set)) as table:
+        if found_by == "scrub":
+            lose_sector(3)
+            found, scrub = scrubbed(table)
+            assert (found, scrub.bad_page) == ([b"s"], "")
+        assert_not_read(table)
+        table.take({b"s": value})
+        committed.wait()
+        assert table.get(b"s") == value
     with closing(WalStore.open(tmp_path)) as restarted:
-        assert_not_read(restarted)
-        restarted.write(WriteBatch(((b"s", b"new"),), (), 1))
-    with closing(WalStore.open(tmp_path)) as restarted:
-        assert restarted.get(b"s") == b"new"
+        assert restarted.get(b"s") == value
 
 
 def test_a_value_without_its_first_page_is_never_deleted_and_stops_nothing(store, tmp_path):
