@@ -160,7 +160,7 @@ MUTANTS = {
     "a-pause-ends-the-quorum": (
         "memory_backup health_names and paxos",
         "observe.health",
-        ' and not each.get("damage")}',
+        ' if leads or not each.get("damage")}',
         "}",
     ),
     "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),

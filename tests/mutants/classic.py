@@ -141,7 +141,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         of_leader(
             "raft-base-without-term",
             "a restart forgets the term of the last compacted entry",
-            ("leader.entries", "self._terms = [base.term]", "self._terms = [0]"),
+            ("leader.entries", "self._terms = [base.term,", "self._terms = [0,"),
         ),
     ),
     (

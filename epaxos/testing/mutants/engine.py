@@ -58,7 +58,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.core",
-                "self.applier.durable(self._gate.delivered)",
+                "self.applier.durable(gate.delivered)",
                 "self.applier.durable(self.applier.cursor)",
             ),
         ),
