@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.engine.alarms import Sleeper
-from epaxos.engine.submission import UnthrottleSnapshot
+from epaxos.engine.submission import Limits, UnthrottleSnapshot
 from epaxos.protocols.interface import NEVER
 
 STEP_US: Final = 4_000
@@ -24,7 +24,9 @@ UNSYNCED_BYTES: Final = 1 << 20
 UNTHROTTLED_FACTOR: Final = 4
 """The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot. Slower commands are the price."""
 LEAD: Final = 2
-"""Bytes of snapshot for each byte of log. So the log grows by at most half the state while a snapshot is written."""
+"""Bytes of snapshot for each byte of log, after a grace of a quarter of `limits.checkpoint_bytes`. So a snapshot ends
+within three quarters of the interval between checkpoints. Without the grace, a small state under a heavy load would be
+written in one burst, at all replicas at once."""
 TURN_BYTES_MAX: Final = 8 << 20
 """The most bytes that one turn writes to keep up with `LEAD`. A very large command must not stall the replica."""
 
@@ -32,14 +34,15 @@ TURN_BYTES_MAX: Final = 8 << 20
 class Pace(Sleeper):
     """Decides how much of a snapshot each turn writes."""
 
-    def __init__(self, step_bytes: int) -> None:
+    def __init__(self, limits: Limits) -> None:
         self.wake_us = NEVER
         """The time of the next step."""
         self.unthrottled_until_us = 0
         """The time until which a peer or a restore waits for the snapshot, which is then written at disk speed."""
         self.is_fast = False
         """True if the last step was at disk speed, so that its records wait for no others."""
-        self._step_bytes = step_bytes
+        self._step_bytes = limits.snapshot_step_bytes
+        self._grace_bytes = limits.checkpoint_bytes // 4
         self._active_us = 0
         self._logged_bytes = 0
         self._owed_bytes = 0
@@ -47,7 +50,7 @@ class Pace(Sleeper):
 
     def begin(self, logged_bytes: int) -> None:
         """Begin a snapshot at this size of the log."""
-        self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, 0, NEVER
+        self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, -LEAD * self._grace_bytes, NEVER
 
     def unthrottle(self, item: UnthrottleSnapshot) -> None:
         """Write at the speed of the disk until the given time."""
