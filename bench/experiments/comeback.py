@@ -8,7 +8,6 @@ the rest. Choose a steady load that leaves half of that idle.
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -31,6 +30,8 @@ from epaxos.bench.load.closed_loop import ClosedLoad
 from epaxos.bench.load.schedule import Arrival, Shape, draw
 from epaxos.bench.load.tally import Tally, percentile
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
+from epaxos.runtime import system
+from epaxos.runtime.unix import os
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, ms, render
 
@@ -165,6 +166,7 @@ def _one_kept_free() -> Iterator[set[int]]:
 
     If there is only one, everything runs on it.
     """
+    system.demand("this benchmark")
     every = os.sched_getaffinity(0)
     free = {max(every)}
     pin(os.getpid(), every - free or every)
@@ -179,7 +181,7 @@ async def _busy_share(cluster: LocalCluster, seconds: float) -> float:
     pids = [os.getpid(), *map(cluster.pid, OTHERS)]
     spent_s, began_s = _spent_s(pids), trio.current_time()
     await trio.sleep(seconds)
-    return (_spent_s(pids) - spent_s) / (trio.current_time() - began_s) / len(os.sched_getaffinity(0))
+    return (_spent_s(pids) - spent_s) / (trio.current_time() - began_s) / len(set(os.sched_getaffinity(0)))
 
 
 def _spent_s(pids: Sequence[int]) -> float:

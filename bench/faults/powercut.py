@@ -244,7 +244,7 @@ class Machine:
         """Yield the lines of the console to its end. Cut the power when its time has come."""
         assert process.stdout is not None
         rest = b""
-        async with trio.lowlevel.FdStream(os.dup(process.stdout.fileno())) as said:
+        async with trio.lowlevel.FdStream(os.dup(process.stdout.fileno())) as said:  # type: ignore[attr-defined,unused-ignore]
             while True:
                 with trio.move_on_at(self._cut_at_s if self._cut_at_s is not None else float("inf")) as due:
                     data = await said.receive_some(1 << 16)

@@ -12,7 +12,6 @@ The init script of `powercut` runs this as the machine's only program. It writes
 
 from __future__ import annotations
 
-import os
 import runpy
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -33,6 +32,7 @@ from epaxos.ids import UNNAMED
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.packing import pack_commands
+from epaxos.runtime.unix import os
 from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.terminal.pidfd import pidfd_open
@@ -104,7 +104,7 @@ def _fork(site: str, disk: Path, logs: Path, config: Path, start: int, synced: b
 
     The fork waits until the eventfd `start` is set.
     """
-    child = os.fork()
+    child: int = os.fork()
     if not child:
         os.eventfd_read(start)
         log = os.open(logs / f"{site}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)

@@ -7,10 +7,9 @@ order. Each process exits with its parent, so that `kill -9` of the parent leave
 from __future__ import annotations
 
 import json
-import os
+import mmap
 import secrets
 import shutil
-import signal
 import socket
 import ssl
 import subprocess
@@ -30,6 +29,8 @@ from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import EpaxosError
 from epaxos.membership.lease_change import LeaseChange
 from epaxos.membership.plan import Plan
+from epaxos.runtime import system
+from epaxos.runtime.unix import os, signal
 from epaxos.security import handshake
 from epaxos.security.certificates import client_context
 
@@ -89,6 +90,7 @@ class LocalCluster:
     """Running replicas. Use `local_cluster` to start and stop one."""
 
     def __init__(self, spec: ClusterSpec) -> None:
+        system.demand("a cluster of processes on this machine", or_macos=True)
         self.spec = spec
         self._processes: dict[str, trio.Process] = {}
         self._peer, self._client = _addresses(spec)
@@ -133,7 +135,7 @@ class LocalCluster:
         if self.spec.lab is not None:
             args = self.spec.lab.command_in(name, args)
         with self._log(name).open("ab") as log:
-            self._processes[name] = await trio.lowlevel.open_process(
+            self._processes[name] = await trio.lowlevel.open_process(  # type: ignore[call-arg,unused-ignore]
                 args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
@@ -307,15 +309,16 @@ class LocalCluster:
 
     def memory_bytes(self, name: str) -> int:
         """Return the memory of a replica, without the pages of its files, which the system takes back when it likes."""
+        system.demand("a benchmark of memory")
         _, resident, of_files, *_ = Path(f"/proc/{self.pid(name)}/statm").read_text(encoding="ascii").split()
-        return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
+        return (int(resident) - int(of_files)) * mmap.PAGESIZE
 
     def disk_bytes(self, name: str) -> int:
         """Return the disk space that the data directory of a replica takes."""
         blocks = 0
         for path in (self.spec.directory / name).rglob("*"):
             with suppress(FileNotFoundError):  # the replica has just deleted it
-                blocks += path.stat().st_blocks
+                blocks += os.stat(path).st_blocks
         return 512 * blocks
 
     async def stop(self, *names: str) -> None:

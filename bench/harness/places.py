@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from epaxos.bench.harness.cluster import ClusterSpec
+from epaxos.runtime import system
 from epaxos.topology import Matrix
 from epaxos.topology.files import as_toml
 from epaxos.topology.lab import Lab, LabError, bring_up, tear_down
@@ -28,7 +28,7 @@ def chosen(backend: str) -> str:
     if backend != "auto":
         return choose(backend)
     try:
-        return choose(backend) if os.geteuid() == 0 else "none"
+        return choose(backend) if system.IS_LINUX and system.is_root() else "none"
     except LabError:
         return "none"
 
@@ -44,6 +44,8 @@ def in_words(backend: str) -> str:
 
 def about_tcp(name: str = "") -> str:
     """Return a sentence that names a congestion control, by default that of the machine."""
+    if not (name or system.IS_LINUX):
+        return f"TCP's congestion control is that of {system.NAME}."
     name = name or Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text(encoding="ascii").strip()
     return f"TCP's congestion control is {name}."
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from epaxos.runtime import system
+from epaxos.runtime.unix import os
 
 _STAT: Final = Path("/proc/stat")
 _IDLE: Final = (3, 4)
@@ -41,6 +43,7 @@ def busy_share(before: Spent | None, after: Spent | None) -> float | None:
 
 def pin(pid: int, processors: Iterable[int]) -> None:
     """Let all threads of a process run on these processors only. Threads and processes that it starts do the same."""
+    system.demand("pinning a process")
     allowed = set(processors)
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with suppress(ProcessLookupError):  # it has ended
@@ -56,4 +59,4 @@ def used_s(pids: Iterable[int]) -> float | None:
         except OSError:
             return None
         ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return ticks / int(os.sysconf("SC_CLK_TCK"))

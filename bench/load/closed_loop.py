@@ -8,7 +8,6 @@ encoded beforehand, and `Closed.load_us` is the cost of one.
 
 from __future__ import annotations
 
-import select
 import socket
 import struct
 import time
@@ -17,13 +16,14 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import hiredis
 
 from epaxos.bench.load.open_loop import Connect
 from epaxos.bench.load.resp import pack
 from epaxos.bench.load.tally import REASONS_MAX
+from epaxos.runtime import system
 
 SET: Final = "SET KEY VALUE"
 GET: Final = "GET KEY"
@@ -185,12 +185,13 @@ def run(
 ) -> Closed:
     """Run a load and return its outcome. This blocks its thread. Raises OSError if a connection cannot be opened."""
     clients: dict[int, _Client] = {}
-    poll = select.epoll()
+    system.demand("this benchmark")
+    poll = system.epoll()
     try:
         for number in range(load.clients):
             client = _Client(connects[number % len(connects)](), speech(number, load))
             clients[client.socket.fileno()] = client
-            poll.register(client.socket.fileno(), select.EPOLLIN)
+            poll.register(client.socket.fileno(), system.READABLE)
         began_s = time.thread_time()
         for client in clients.values():
             client.send(load.window)
@@ -204,7 +205,7 @@ def run(
             client.socket.close()
 
 
-def _counted(poll: select.epoll, clients: dict[int, _Client], load: ClosedLoad) -> Closed:
+def _counted(poll: Any, clients: dict[int, _Client], load: ClosedLoad) -> Closed:
     first_ns = time.perf_counter_ns() + round(load.warmup_s * 1e9)
     last_ns = now_ns = first_ns + round(load.seconds * 1e9)
     result = Closed(seconds=load.seconds)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from epaxos.client import Client
 from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.runtime.unix import signal
 from epaxos.terminal.console import Console
 from epaxos.terminal.process_group import ProcessGroup, process_group
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import termios
 import time
@@ -24,6 +23,7 @@ from epaxos.config import Config
 from epaxos.observe.health import Health, Status, lease_state, local_share, why_not_ready
 from epaxos.observe.recent import RECENT_S
 from epaxos.quorums import quorums
+from epaxos.runtime.unix import signal
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console, escaped
 from epaxos.terminal.tables import ABSENT, ms, sparks
 
@@ -77,6 +77,8 @@ async def _take_signals(live: Live, scope: trio.CancelScope) -> None:
 
 
 async def _take_keys(terminal: int, scope: trio.CancelScope) -> None:
+    if sys.platform == "win32":  # the command has refused it, which mypy cannot know
+        return
     before = termios.tcgetattr(terminal)
     try:
         tty.setcbreak(terminal)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import marshal
-import os
 import tempfile
 import weakref
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, overload
+
+from epaxos.runtime import system
 
 Directory = Path | str | None
 """The place of the file. With None it is that of the system, which is often in memory too."""
@@ -61,7 +62,7 @@ class Spool(Sequence[bytes]):
 
     def _read(self, block: _Block) -> list[bytes]:
         assert self._file is not None
-        chunks: list[bytes] = marshal.loads(os.pread(self._file.fileno(), block.size_bytes, block.offset))
+        chunks: list[bytes] = marshal.loads(system.pread(self._file.fileno(), block.size_bytes, block.offset))
         return chunks
 
     def __len__(self) -> int:

@@ -1,1 +1,1 @@
-"""Utilities for trio: clocks, a signal, a nursery, and a thread for programs that do not run trio."""
+"""The operating system, and utilities for trio: clocks, a signal, a nursery, and a thread for other programs."""

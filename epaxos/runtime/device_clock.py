@@ -10,14 +10,15 @@ every turn. A gap would void its protection, since the reads that have queued du
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from epaxos.errors import ConfigError
+from epaxos.runtime import system
 from epaxos.runtime.clock import now_us
+from epaxos.runtime.unix import os
 
 FAILURE_US: Final = 3_600_000_000
 """The step forward that stands for a failed reading. It is longer than any lease, so it ends them all."""
@@ -42,6 +43,7 @@ class DeviceClock:
 
     def __init__(self, path: str | Path, failed: Callable[[str], object]) -> None:
         """Open and read the device. Raises ConfigError. `failed` gets the cause when later readings begin to fail."""
+        system.demand("a clock device")
         self._path = path
         self._failed = failed
         self._is_failing = False
@@ -50,13 +52,13 @@ class DeviceClock:
         self._offset_us = 0
         """The sum of the steps for failed readings. It stays, so that the clock does not fall back afterwards."""
         try:
-            self._descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+            self._descriptor = system.open_device(path, os.O_RDONLY)
         except OSError as error:
             advice = "load the module `ptp_kvm`, and let this user read the device"
             raise ConfigError(f"cannot open the clock device {path} ({error.strerror}): {advice}") from None
         self._id = ~self._descriptor << 3 | 3  # Linux's FD_TO_CLOCKID
         try:
-            self._last_us = time.clock_gettime_ns(self._id) // 1_000
+            self._last_us = self._device_us()
         except OSError as error:
             self.close()
             raise ConfigError(f"{path} is no clock ({error.strerror}): name a PTP device, such as /dev/ptp0") from None
@@ -76,13 +78,17 @@ class DeviceClock:
 
     def _read(self, mono_us: int) -> None:
         try:
-            self._last_us, self._read_us = time.clock_gettime_ns(self._id) // 1_000, mono_us
+            self._last_us, self._read_us = self._device_us(), mono_us
         except OSError as error:
             if not self._is_failing:
                 self._failed(f"cannot read {self._path} ({error.strerror}): no read is local until that works again")
             self._is_failing = True
         else:
             self._is_failing = False
+
+    def _device_us(self) -> int:
+        device_ns: int = time.clock_gettime_ns(self._id)  # type: ignore[attr-defined,unused-ignore]
+        return device_ns // 1_000
 
     def close(self) -> None:
         """Close the device."""

@@ -17,8 +17,9 @@ from epaxos.config import Config
 from epaxos.config.security import TlsConfig
 from epaxos.errors import ConfigError
 from epaxos.net.encrypted import member_uri
+from epaxos.runtime import system
 from epaxos.security.certificates import read, refusal_reason
-from epaxos.storage.syncs import make_directory, sync_directory
+from epaxos.storage.syncs import make_directory
 
 try:
     from cryptography import x509
@@ -387,11 +388,11 @@ def _replacing() -> Iterator[Callable[[Path, bytes, int], Path]]:
             with (new := Path(folder, path.name)).open("wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file)
+                system.sync(file.fileno())
             old = path.stat() if path.exists() else None
             new.chmod(old.st_mode if old else mode)
-            if old and os.geteuid() == 0:
-                os.chown(new, old.st_uid, old.st_gid)
+            if old:
+                system.copy_owner(old, new)
         staged[path] = new
         return new
 
@@ -400,7 +401,7 @@ def _replacing() -> Iterator[Callable[[Path, bytes, int], Path]]:
         for path, new in staged.items():
             with _writing(path):
                 new.replace(path)
-                sync_directory(path.parent)
+                system.sync_directory(path.parent)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ and then fails to lock that file. No manual promises this order, so each start t
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 from collections.abc import Iterable
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from epaxos.errors import ConfigError, MachineError, Refused
+from epaxos.runtime import system
 from epaxos.sqlite.schema import OWN_TABLE
 from epaxos.sqlite.snapshots import fill
 from epaxos.sqlite.wal import Wal
@@ -63,7 +63,7 @@ class File:
             is_new = self._check_owner(path)
             _create(latch := Path(f"{path}-latch"))
             try:
-                fcntl.flock(stack.enter_context(latch.open("r+b", buffering=0)), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock(stack.enter_context(latch.open("r+b", buffering=0)).fileno())
             except BlockingIOError:
                 raise ConfigError(f"{path} is in use by another replica: give each its own file") from None
             os.truncate(latch, 0)  # it is never synced, so a power cut may have damaged it

@@ -15,6 +15,7 @@ from typing import Final
 
 import lmdb
 
+from epaxos.runtime import system
 from epaxos.storage.records import commit, frame, unframe
 from epaxos.storage.stages import POSITION
 from epaxos.storage.syncs import NO_SPACE, SyncFailed
@@ -41,7 +42,7 @@ class _Log:
     def __getitem__(self, part: slice) -> bytes:
         data = b""
         while (at := part.start + len(data)) < part.stop:  # a read stops short before a bad sector, and the next fails
-            if not (more := os.pread(self._fd, part.stop - at, at)):
+            if not (more := system.pread(self._fd, part.stop - at, at)):
                 raise OSError("the write-ahead log has shrunk while it was read")
             data += more
         return data
@@ -100,9 +101,9 @@ def _sync(file: Path) -> None:
     After a kill, its last batches may be in the page cache alone. If a power cut took one of them between two
     transactions of the recovery, the table would keep half of it for good.
     """
-    with file.open("rb") as log:
+    with open(system.open_to_sync(file), "rb") as log:
         try:
-            os.fdatasync(log.fileno())
+            system.sync(log.fileno(), only_data=True)
         except OSError as error:
             if error.errno in NO_SPACE:
                 raise

@@ -16,12 +16,13 @@ import lmdb
 
 from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
+from epaxos.runtime import system
 from epaxos.storage.crash_recovery import commit_all, recover
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import LOST, DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.records import unframe
-from epaxos.storage.syncs import PRIVATE_FOLDER, SyncFailed, SyncWatch, sync_directory
+from epaxos.storage.syncs import PRIVATE_FOLDER, SyncFailed, SyncWatch
 
 KEY: Final = b"disk"
 """The key of the record that holds the `DiskHistory`."""
@@ -56,8 +57,8 @@ def begin_incarnation(path: Path, identity: PeerRecord, *, may_lack: bool) -> tu
             raise
         finally:
             watch.close()
-    sync_directory(path)
-    sync_directory(path.parent)
+    system.sync_directory(path)
+    system.sync_directory(path.parent)
     return began
 
 

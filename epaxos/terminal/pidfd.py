@@ -7,9 +7,9 @@ that conda-forge uses are older: its Python calls the kernel through the C libra
 from __future__ import annotations
 
 import ctypes
-import os
-import signal
 from typing import Final
+
+from epaxos.runtime.unix import os, signal
 
 # The numbers are the same on all processors except Alpha and MIPS, where the kernel refuses these.
 _PIDFD_SEND_SIGNAL: Final = 424
@@ -19,7 +19,7 @@ _PIDFD_OPEN: Final = 434
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that can be read once the process has ended. Raises ProcessLookupError if there is none."""
     if hasattr(os, "pidfd_open"):
-        return os.pidfd_open(pid)
+        return int(os.pidfd_open(pid))
     return _call(_PIDFD_OPEN, pid, 0)
 
 

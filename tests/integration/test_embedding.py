@@ -167,9 +167,6 @@ def test_misuse_is_an_error_and_no_hang(site, monkeypatch):
         assert os.waitpid(child, 0)[1] == 0
     with pytest.raises(TypeError, match="a StateMachine, not str"), epaxos.open_replica(**site, machine="Echo"):
         pass
-    monkeypatch.setattr("platform.system", lambda: "Darwin")
-    with pytest.raises(epaxos.ConfigError, match="needs Linux, not Darwin"), epaxos.replicate(Lists, **site):
-        pass
 
 
 def test_a_wrong_argument_is_named(site):

@@ -9,11 +9,9 @@ The processes of a machine end with the process that started it.
 
 from __future__ import annotations
 
-import os
 import selectors
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -24,6 +22,8 @@ from typing import Any, Final
 
 import epaxos
 from epaxos.errors import ConfigError, EpaxosError
+from epaxos.runtime import system
+from epaxos.runtime.unix import os, signal
 from epaxos.topology.lab.namespaces import prompt
 
 KERNEL: Final = "linux.uml"
@@ -72,13 +72,14 @@ def check() -> None:
     """Raise ConfigError if a program is missing. The message says what to install."""
     if shutil.which(KERNEL) is None:
         raise ConfigError(f"{KERNEL} not found: on Debian, apt-get install {PACKAGE}")
+    system.demand("a machine in user mode")
     if os.geteuid() != 0:
         raise ConfigError("a user-mode Linux needs root, so that all its processes end when it is killed")
 
 
 def _path() -> str:
     """Return the PATH of a machine."""
-    return os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", ""), _SYSTEM_PATH])
+    return ":".join([str(Path(sys.executable).parent), os.environ.get("PATH", ""), _SYSTEM_PATH])
 
 
 def write_init(path: Path, lines: str) -> None:

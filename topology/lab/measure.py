@@ -63,7 +63,10 @@ class _Probe:
                 self._take(made)
 
     def _take(self, made: socket.socket) -> None:
-        packet, ancillary, _, _ = made.recvmsg(_PING.size, socket.CMSG_SPACE(_TIMESPEC.size))
+        packet, ancillary, _, _ = made.recvmsg(  # type: ignore[attr-defined,unused-ignore]
+            _PING.size,
+            socket.CMSG_SPACE(_TIMESPEC.size),  # type: ignore[attr-defined,unused-ignore]
+        )
         magic, source, target, sent_ns = _PING.unpack(packet)
         if magic != _MAGIC or not ancillary:
             return

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import shutil
-import signal
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -14,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from epaxos.errors import EpaxosError
+from epaxos.runtime.unix import os, signal
 
 RUN: Final = Path("/run/netns")
 _CLONE_NEWNET: Final = 0x40000000

@@ -13,9 +13,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import heapq
-import os
 import select
-import signal
 import struct
 import sys
 from pathlib import Path
@@ -23,6 +21,7 @@ from random import Random
 from time import monotonic_ns, sleep
 from typing import Final
 
+from epaxos.runtime.unix import os, signal
 from epaxos.topology.lab import state as lab_state
 from epaxos.topology.lab.links import Link
 from epaxos.topology.lab.namespaces import batch, inside, prompt
@@ -165,8 +164,9 @@ def is_bare_ack(packet: bytes) -> bool:
 def open_device(namespace: str) -> int:
     """Create a TUN device in a namespace. Return the descriptor of its other end."""
     with inside(namespace):
-        descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-        fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))
+        descriptor: int = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+        request = struct.pack("16sH22x", DEVICE.encode(), _IFF_TUN | _IFF_NO_PI)
+        fcntl.ioctl(descriptor, _TUNSETIFF, request)  # type: ignore[attr-defined,unused-ignore]
     return descriptor
 
 

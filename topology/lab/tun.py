@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import subprocess
 import sys
 from pathlib import Path
 from time import monotonic, sleep
 
+from epaxos.runtime.unix import signal
 from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology.lab.namespaces import LabError, batch
 from epaxos.topology.lab.state import State

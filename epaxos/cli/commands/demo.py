@@ -6,6 +6,7 @@ import click
 
 from epaxos.cli.options import json_option
 from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS, spec_of
+from epaxos.runtime import system
 from epaxos.terminal.amount import PERCENT, POSITIVE
 from epaxos.terminal.console import Console
 from epaxos.terminal.open_choice import OpenChoice
@@ -48,6 +49,7 @@ def demo(
 
     Example: epaxos demo --matrix gryff5 --seconds 10 --conflict 10
     """
+    system.demand("`epaxos demo`", or_macos=True)
     from epaxos.cli import demo as module
     from epaxos.topology.options import site_names
 

@@ -8,6 +8,7 @@ from functools import partial
 import click
 
 from epaxos.cli.options import client_options, config_with, json_option
+from epaxos.runtime import system
 from epaxos.terminal.amount import LIFETIME, NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -39,6 +40,7 @@ def lock(
 
     Example: epaxos lock --wait 0 nightly -- ./backup.sh --full
     """
+    system.demand("`epaxos lock`", or_macos=True)
     import trio
 
     from epaxos.cli import lock as module

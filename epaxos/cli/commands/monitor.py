@@ -8,6 +8,7 @@ from functools import partial
 import click
 
 from epaxos.cli.options import client_options, config_with, json_option
+from epaxos.runtime import system
 from epaxos.terminal.amount import NOT_NEGATIVE
 from epaxos.terminal.console import Console
 
@@ -64,6 +65,7 @@ def top(once: bool, config_path: str, overrides: Sequence[str], as_json: bool) -
 
     Example: epaxos top --config cluster.toml
     """
+    system.demand("`epaxos top`", or_macos=True)
     from epaxos.cli import top as module
 
     return module.run(config_with(None, config_path, overrides, by_name=True), Console(as_json), once=once)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
@@ -13,6 +12,7 @@ from epaxos.client import Client, ResponseError
 from epaxos.config import Config
 from epaxos.engine.snapshot.store import MANIFESTS, part_key, read_manifests
 from epaxos.errors import EpaxosError
+from epaxos.runtime import system
 from epaxos.terminal.console import EXIT_DONE
 from epaxos.testing.operations import mishaps
 from epaxos.testing.operations.hosts import Host
@@ -107,7 +107,7 @@ async def reload(world: World, files: dict[Host, str]) -> None:
         host.file.write_text(text)
         if host.is_running and host.replica is not None:
             world.tell(f"{host} gets a new file, and SIGHUP")
-            host.replica.signal.send_nowait(signal.SIGHUP)
+            host.replica.signal.send_nowait(*system.RELOAD)
     await trio.sleep(0.3)
 
 

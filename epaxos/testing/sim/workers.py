@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import signal
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any, TypeVar
 
 from epaxos.errors import EpaxosError
+from epaxos.runtime import system
 
 _Task = TypeVar("_Task")
 _Result = TypeVar("_Result")
@@ -35,7 +34,7 @@ def as_ready(
     Each process calls `begin` first. Raises what `run` raises, and WorkerError. Closing the generator ends them all.
     """
     waiting = enumerate(tasks)
-    busy: dict[Connection, tuple[int, _Worker]] = {}
+    busy: dict[Any, tuple[int, _Worker]] = {}
 
     def assign(worker: _Worker, position: int, task: _Task) -> None:
         worker.send(task)
@@ -43,7 +42,7 @@ def as_ready(
 
     with ExitStack() as stack:
         for _, first in zip(range(jobs), waiting, strict=False):
-            with _interrupts_held():
+            with system.interrupts_held():
                 worker = stack.enter_context(closing(_Worker(run, begin)))
             assign(worker, *first)
         while busy:
@@ -66,17 +65,6 @@ def in_order(run: Callable[[_Task], _Result], tasks: Iterable[_Task], jobs: int)
             while due in early:
                 yield early.pop(due)
                 due += 1
-
-
-@contextmanager
-def _interrupts_held() -> Iterator[None]:
-    """Put off SIGINT until the end of the block. A process that starts in the block never gets one."""
-    resource_tracker.ensure_running()  # its start would unblock the signal
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 class _Worker:

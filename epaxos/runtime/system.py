@@ -1,0 +1,410 @@
+"""All that differs between Linux, macOS and Windows. No other module of a client or a replica asks which one it is on.
+
+Linux is for production. On the others a replica is for development, and `LACKING` says what it cannot keep there.
+`tests/unit/test_system.py` lists the tools that run only on some systems. Those refuse the others with `demand`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import mmap
+import os
+import select
+import selectors
+import shutil
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from epaxos.errors import ConfigError
+
+if sys.platform == "win32":
+    import _winapi
+    import msvcrt
+else:
+    import fcntl
+    import resource
+    import termios
+
+IS_LINUX: Final = sys.platform == "linux"
+IS_WINDOWS: Final = sys.platform == "win32"
+NAME: Final = {"linux": "Linux", "darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
+LACKING: Final = (
+    "it ignores `limits.memory_bytes`, is slower, and is not known to keep acknowledged writes through a power cut"
+    + ", or to keep its files from other users" * IS_WINDOWS
+)
+
+
+def demand(what: str, *, or_macos: bool = False) -> None:
+    """Raise ConfigError unless this is Linux, or with `or_macos` any system but Windows."""
+    if IS_WINDOWS or not (IS_LINUX or or_macos):
+        needed = "Linux or macOS" if or_macos else "Linux"
+        raise ConfigError(f"{what} needs {needed}: on {NAME}, use a container or a virtual machine")
+
+
+# -- waiting for descriptors
+
+if sys.platform == "linux":
+    READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
+
+    def epoll() -> select.epoll:
+        """Return a new epoll. Only Linux has one."""
+        return select.epoll()
+
+else:
+    READABLE = WRITABLE = 0
+    epoll: Callable[[], Any]
+
+
+class Bell:
+    """A descriptor that is readable from `ring` until `clear`. Any thread may ring, and neither call blocks."""
+
+    ring: Callable[[], None]
+    clear: Callable[[], object]
+    """Raises BlockingIOError if it has not rung. On Linux it runs no bytecode, since each write calls it."""
+
+    def __init__(self) -> None:
+        with contextlib.ExitStack() as held:
+            if sys.platform == "linux":
+                self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+                held.callback(os.close, self.fd)
+                self.ring, self.clear = partial(os.eventfd_write, self.fd, 1), partial(os.eventfd_read, self.fd)
+            else:
+                heard, rung = map(held.enter_context, socket.socketpair())
+                heard.setblocking(False)
+                rung.setblocking(False)
+                self.fd, self.ring, self.clear = heard.fileno(), partial(_send_one, rung), partial(heard.recv, 1 << 16)
+            self.close = held.pop_all().close
+
+    def __int__(self) -> int:
+        """Return the eventfd, for compiled code. That is built only on Linux."""
+        return self.fd
+
+
+def _send_one(rung: socket.socket) -> None:
+    with contextlib.suppress(BlockingIOError):  # the other end is readable already
+        rung.send(b"1")
+
+
+def wait_ready(fd: int, *, to_write: bool = False, within_s: float | None = None) -> bool:
+    """Block until a descriptor is ready. Return False if the time has passed. Windows takes only sockets."""
+    # `select` takes no descriptor above 1023, and the others need a descriptor of their own.
+    with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
+        selector.register(fd, selectors.EVENT_WRITE if to_write else selectors.EVENT_READ)
+        return bool(selector.select(within_s))
+
+
+def select_exactly(selector: selectors.DefaultSelector, within_s: float) -> list[selectors.SelectorKey]:
+    """Return what is ready within this time, to the microsecond. An epoll alone waits for whole milliseconds."""
+    if sys.platform == "linux":
+        select.select((selector,), (), (), within_s)
+        within_s = 0
+    elif not selector.get_map():  # Windows refuses to wait for nothing
+        time.sleep(within_s)
+        return []
+    return [key for key, _ in selector.select(within_s)]
+
+
+def has_lost_its_poll() -> bool:
+    """True if a library such as gevent has removed the call by which trio waits."""
+    return not (IS_WINDOWS or hasattr(select, "epoll") or hasattr(select, "kqueue"))
+
+
+# -- files
+
+_LOCKED_AT: Final = 1 << 30
+"""Windows lets nobody read a locked byte, so that byte lies behind the text of a lock file."""
+_position: Final = threading.Lock()
+
+
+def open_file(path: str | Path, flags: int, mode: int = 0o600) -> int:
+    """Open a file for bytes. No program that this process runs inherits it."""
+    return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+def open_device(path: str | Path, flags: int) -> int:
+    """Open a device or a named pipe, without waiting for it."""
+    return open_file(path, flags | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_NOCTTY", 0))
+
+
+def open_to_sync(path: Path) -> int:
+    """Open a file for `sync` alone."""
+    return open_file(path, os.O_RDWR if IS_WINDOWS else os.O_RDONLY)
+
+
+def open_uncached(path: Path) -> int:
+    """Open a file for reads past the page cache. Without a way to do that, as on an old tmpfs, they go through it."""
+    if sys.platform == "linux":
+        try:
+            return open_file(path, os.O_RDONLY | os.O_DIRECT)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+    return open_file(path, os.O_RDONLY)
+
+
+@contextlib.contextmanager
+def _moved(fd: int, at: int) -> Iterator[None]:
+    """Move the position of a file for a block. Windows has no calls that take one."""
+    with _position:
+        before = os.lseek(fd, 0, os.SEEK_CUR)
+        os.lseek(fd, at, os.SEEK_SET)
+        try:
+            yield
+        finally:
+            os.lseek(fd, before, os.SEEK_SET)
+
+
+def pread(fd: int, size_bytes: int, at: int) -> bytes:
+    """As `os.pread`."""
+    if sys.platform != "win32":
+        return os.pread(fd, size_bytes, at)
+    with _moved(fd, at):
+        return os.read(fd, size_bytes)
+
+
+def pread_into(fd: int, buffer: memoryview, at: int) -> int:
+    """Fill a buffer, and return the number of bytes."""
+    if sys.platform == "linux":
+        return os.preadv(fd, [buffer], at)
+    data = pread(fd, len(buffer), at)
+    buffer[: len(data)] = data
+    return len(data)
+
+
+def pwrite(fd: int, data: bytes | memoryview, at: int) -> int:
+    """As `os.pwrite`."""
+    if sys.platform != "win32":
+        return os.pwrite(fd, data, at)
+    with _moved(fd, at):
+        return os.write(fd, data)
+
+
+def sync(fd: int, *, only_data: bool = False) -> None:
+    """Return when the file would survive a power cut. On macOS, `fsync` leaves it in the cache of the drive."""
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):  # as on a network volume
+                raise
+    if sys.platform == "linux" and only_data:
+        os.fdatasync(fd)
+    else:
+        os.fsync(fd)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the names of the files in `path` durable. (Syncing a file says nothing about its name.)"""
+    if sys.platform != "win32":
+        try:
+            fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        except PermissionError:  # a user who may not list a directory cannot open it, and has to sync all disks
+            os.sync()
+            return
+        try:
+            sync(fd)
+        finally:
+            os.close(fd)
+
+
+def read_through(path: Path) -> None:
+    """Read a whole file, for the OSError that this may raise."""
+    with path.open("rb") as source, Path(os.devnull).open("wb") as sink:
+        if sys.platform == "linux":
+            while os.sendfile(sink.fileno(), source.fileno(), None, 1 << 30):
+                pass
+        else:
+            shutil.copyfileobj(source, sink)
+
+
+def close_to_rename(close: Callable[[], object]) -> None:
+    """Close a file if it cannot be renamed while it is open. Elsewhere it keeps its lock."""
+    if IS_WINDOWS:
+        close()
+
+
+def lock(fd: int, *, is_shared: bool = False) -> None:
+    """Lock a file until `unlock` or its close. Raises BlockingIOError if another has it. Windows shares no lock."""
+    if sys.platform == "win32":
+        try:
+            with _moved(fd, _LOCKED_AT):
+                msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+        except PermissionError as error:
+            raise BlockingIOError(errno.EAGAIN, error.strerror) from None
+    else:
+        fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def unlock(fd: int) -> None:
+    """End the lock."""
+    if sys.platform == "win32":
+        with _moved(fd, _LOCKED_AT):
+            msvcrt.locking(fd, msvcrt.LK_UNLCK, 1)
+    else:
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def is_root() -> bool:
+    """True if this process runs as root."""
+    if sys.platform == "win32":
+        return False
+    return os.geteuid() == 0
+
+
+def copy_owner(old: os.stat_result, new: Path) -> None:
+    """Give a file the owner of another, if this process may."""
+    if sys.platform != "win32" and is_root():
+        os.chown(new, old.st_uid, old.st_gid)
+
+
+# -- sockets
+
+
+def keep_alive_options(idle_s: int, every_s: int, probes: int = 0) -> list[tuple[int, int, int]]:
+    """Return the arguments of `setsockopt` by which the system probes a silent connection."""
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+    wanted = {idle: idle_s, "TCP_KEEPINTVL": every_s, "TCP_KEEPCNT": probes}
+    tuned = [(socket.IPPROTO_TCP, getattr(socket, key), n) for key, n in wanted.items() if n and hasattr(socket, key)]
+    return [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), *tuned]
+
+
+def cork(set_option: Callable[[int, int, int], object]) -> None:
+    """Let Linux hold short writes back until the connection is closed, or for 200 ms."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            set_option(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+
+
+def unacknowledged_bytes(fd: int) -> int:
+    """Return the bytes in the send queue of a socket, or 0 if that is not known."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, ValueError):  # the socket is closed
+            return int.from_bytes(fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return 0
+
+
+def reuse_address(each: socket.socket, *, is_on: bool = True) -> None:
+    """Let a socket bind while old connections linger. Windows allows that anyway: there the option steals the port."""
+    if not IS_WINDOWS:
+        each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, int(is_on))
+
+
+# -- the process
+
+RELOAD: Final[tuple[signal.Signals, ...]] = (signal.Signals["SIGHUP"],) if hasattr(signal, "SIGHUP") else ()
+"""The signals that ask for a reload. Windows has none."""
+
+
+def after_fork(in_child: Callable[[], object]) -> None:
+    """Have a forked child call this function."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=in_child)
+
+
+def hold_signals(numbers: Iterable[int], *, is_on: bool = True) -> None:
+    """Put these signals off for this thread and the processes that it starts, or let them through again."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK if is_on else signal.SIG_UNBLOCK, numbers)
+
+
+@contextlib.contextmanager
+def interrupts_held() -> Iterator[None]:
+    """Put off SIGINT until the end of the block. A worker of `multiprocessing` that starts in it never gets one."""
+    with contextlib.ExitStack() as stack:
+        if sys.platform != "win32":
+            from multiprocessing import resource_tracker
+
+            resource_tracker.ensure_running()  # its start would unblock the signal
+            before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, before)
+        yield
+
+
+@contextlib.contextmanager
+def ignoring(numbers: Iterable[signal.Signals]) -> Iterator[None]:
+    """Ignore these signals during the block."""
+    with contextlib.ExitStack() as stack:
+        for each in numbers:
+            stack.callback(signal.signal, each, signal.signal(each, signal.SIG_IGN))
+        yield
+
+
+def is_orphaned(parent: int) -> bool:
+    """True if the process `parent`, which has started this one, has ended."""
+    if sys.platform == "win32":  # there an orphan keeps the number of its parent
+        try:
+            handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, parent)
+        except OSError:
+            return True
+        has_ended = _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_OBJECT_0
+        _winapi.CloseHandle(handle)
+        return has_ended
+    return os.getppid() != parent
+
+
+def allow_files(wanted: int) -> int:
+    """Raise the limit on open files towards `wanted`, and return how many of those the process may open."""
+    if sys.platform != "win32":
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        while soft != resource.RLIM_INFINITY and soft < wanted:
+            try:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                break
+            except (OSError, ValueError):  # macOS has a lower bound than it reports
+                wanted = max(soft, wanted // 2)
+    return wanted
+
+
+def c_library() -> Any:
+    """Return the C library of Linux, or None."""
+    import ctypes
+
+    return ctypes.CDLL(None) if IS_LINUX else None
+
+
+def soft_limit(name: str) -> int | None:
+    """Return the limit of a name such as RLIMIT_DATA, or None if there is none."""
+    if sys.platform != "win32":
+        soft, _ = resource.getrlimit(getattr(resource, name))
+        if soft != resource.RLIM_INFINITY:
+            return soft
+    return None
+
+
+class Usage(NamedTuple):
+    """What this process has used. A size is 0 if the system does not tell it."""
+
+    user_s: float
+    system_s: float
+    peak_bytes: int
+    resident_bytes: int
+    """The peak, where the system does not tell the present size."""
+
+
+def usage() -> Usage:
+    """Return what this process has used."""
+    if sys.platform == "win32":
+        return Usage(time.process_time(), 0.0, 0, 0)
+    else:  # noqa: RET505  # mypy would look for `resource` on Windows
+        found = resource.getrusage(resource.RUSAGE_SELF)
+        resident_bytes = peak_bytes = found.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+        with contextlib.suppress(OSError):
+            resident_bytes = int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        return Usage(found.ru_utime, found.ru_stime, peak_bytes, resident_bytes)
+
+
+def load() -> float:
+    """Return the load of the last minute, or 0 if the system has none."""
+    if sys.platform == "win32":
+        return 0.0
+    return os.getloadavg()[0]
