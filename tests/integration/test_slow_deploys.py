@@ -92,8 +92,33 @@ async def act(sites, action, is_repeated):
     return DearShop
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+async def play(protocol, seed, *, work, at, action, is_repeated):
+    """Run one case. Return whether it has lasted long enough to meet its slow work."""
+    more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
+    delay_us = FAR_US if protocol == "raft" else 20_000
+    async with open_shop(protocol=protocol, delay_us=delay_us, more=more, seed=seed) as sites:
+        await sites.at["CA"].weigh(PARTS * MAX_PART_BYTES)
+        await sites.replica("CA").snapshot(fresh=True)
+        await until(lambda: all(sites.replica(name).status()["checkpoints"]["kept"] for name in sites.names))
+        await sites.at["VA"].buy(-1)  # a new release finds an old call after the snapshot
+        sites.told["buy", -1] = Shop.price
+        with slow(sites, work, sites.names if at == "all" else ["CA"]):
+            began_s = trio.current_time()
+            release = await act(sites, action, is_repeated)
+            await until(lambda: sites.refusals or len(sites.at) == len(sites.names))
+            took_s = trio.current_time() - began_s
+            # A majority that has saved all calls does not wait for a slow disk. That replica fetches their snapshot.
+            outrun = {"CA"} if (work, at) == ("snapshot", "CA") and action.startswith("all stop") else set()
+            unsaved = {name for name, events in sites.events.items() if "stopped_unsaved" in events.getvalue()}
+            assert not sites.refusals and unsaved <= outrun
+        for name in sites.names:
+            if sites.release[name] is not release:
+                await deploy(sites, release, [name])
+        await sites.check()
+        return took_s >= SLOW_S[work]
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", pytest.param("raft", marks=pytest.mark.slow)])
 async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_clock, chance, protocol, monkeypatch):
     monkeypatch.setattr(caller, "PAUSE_S", 0.25)
     pairs = Pairs(
@@ -115,24 +140,8 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
     pinned = {"work": "fetch", "action": "the majority stops", "at": "all", "is_repeated": True}
     for case in chain(pairs.cases(seed=chance), [pinned]):
         print(case)
-        more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
-        async with open_shop(protocol=protocol, delay_us=FAR_US if protocol == "raft" else 20_000, more=more) as sites:
-            await sites.at["CA"].weigh(PARTS * MAX_PART_BYTES)
-            await sites.replica("CA").snapshot(fresh=True)
-            await until(lambda: all(sites.replica(name).status()["checkpoints"]["kept"] for name in sites.names))
-            await sites.at["VA"].buy(-1)  # a new release finds an old call after the snapshot
-            sites.told["buy", -1] = Shop.price
-            with slow(sites, case["work"], sites.names if case["at"] == "all" else ["CA"]):
-                began_s = trio.current_time()
-                release = await act(sites, case["action"], case["is_repeated"])
-                await until(lambda: sites.refusals or len(sites.at) == len(sites.names))
-                if trio.current_time() - began_s < SLOW_S[case["work"]]:  # it has not met that work
-                    del case["work"]
-                assert not sites.refusals and not sites.count("stopped_unsaved")
-            for name in sites.names:
-                if sites.release[name] is not release:
-                    await deploy(sites, release, [name])
-            await sites.check()
+        if not await play(protocol, chance, **case):
+            del case["work"]
         if case is not pinned:
             pairs.count(**case)
     pairs.check()
@@ -154,3 +163,19 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
             if deploy.stage is stages.Stage.STOPPED:
                 break
         assert is_held == (slowness <= 2) and now_s <= 2 * own_s + stages.STALL_S, (own_s, slowness)
+
+
+async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_written(autojump_clock):
+    async with open_shop() as sites:
+        facts = facts_of(sites.replica("CA").dispatcher.driver)._replace(
+            checkpoint=7, newest=7, held=7, is_closing=True
+        )
+    deploy = stages.Deploy({})
+    deploy.stop(facts)
+    for _ in "barrier", "checkpoint":
+        deploy.step(facts, Revisions(), False)
+        deploy.answered(True)
+    deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True), Revisions(), True)
+    assert deploy.stage is stages.Stage.SAVING and deploy.is_unsaved
+    deploy.step(facts._replace(checkpoint=9, newest=9, held=8), Revisions(), True)
+    assert deploy.stage is stages.Stage.STOPPED and not deploy.is_unsaved
