@@ -46,12 +46,21 @@ def slow(sites, work, names):
         wire.bytes_per_s = None
 
 
-async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
+async def stop(sites, *names, kill=False):
+    """A clean stop has a majority save all calls. If all replicas have a state and stop, the slowest is not awaited."""
+    before = sites.count("stopped_unsaved")
+    engines = [sites.replica(name).dispatcher.driver.engine for name in names if name in sites.at]
+    may_be_outrun = sum(each.snapshots.has_state for each in engines) == len(sites.names)
     await sites.stop(*names, kill=kill)
+    assert sites.count("stopped_unsaved") - before <= may_be_outrun
+
+
+async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
+    await stop(sites, *names, kill=kill)
     await sites.start(cls, *names)
     if is_repeated:  # while it loads, or waits for its snapshot
         await trio.sleep(2)
-        await sites.stop(*names, kill=kill)
+        await stop(sites, *names, kill=kill)
         await sites.start(cls, *names)
 
 
@@ -73,7 +82,7 @@ async def act(sites, action, is_repeated):
         sites.is_open = True
     elif action == "the majority stops":  # a clean stop has all calls saved, so the last voter needs none
         await sites.stop("IR", kill=True)
-        await sites.stop("CA")
+        await stop(sites, "CA")
         await sites.stop("VA", kill=True)
         await deploy(sites, DearShop, sites.names, is_repeated=is_repeated)
     elif action == "new member":
@@ -107,10 +116,7 @@ async def play(protocol, seed, *, work, at, action, is_repeated):
             release = await act(sites, action, is_repeated)
             await until(lambda: sites.refusals or len(sites.at) == len(sites.names))
             took_s = trio.current_time() - began_s
-            # A majority that has saved all calls does not wait for a slow disk. That replica fetches their snapshot.
-            outrun = {"CA"} if (work, at) == ("snapshot", "CA") and action.startswith("all stop") else set()
-            unsaved = {name for name, events in sites.events.items() if "stopped_unsaved" in events.getvalue()}
-            assert not sites.refusals and unsaved <= outrun
+            assert not sites.refusals
         for name in sites.names:
             if sites.release[name] is not release:
                 await deploy(sites, release, [name])
@@ -176,6 +182,6 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
         deploy.step(facts, Revisions(), False)
         deploy.answered(True)
     deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True), Revisions(), True)
-    assert deploy.stage is stages.Stage.SAVING and deploy.is_unsaved
+    assert deploy.stage is stages.Stage.SAVING
     deploy.step(facts._replace(checkpoint=9, newest=9, held=8), Revisions(), True)
-    assert deploy.stage is stages.Stage.STOPPED and not deploy.is_unsaved
+    assert deploy.stage is stages.Stage.STOPPED

@@ -185,9 +185,7 @@ class Deploy:
         """The methods whose calls wait for a switch. It is emptied when an attempt ends."""
         self.awaited = 0
         """The checkpoint whose snapshot a majority is to hold, or 0."""
-        self.is_unsaved = False
-        """True if the stop, as of its last step, leaves calls in no snapshot here that it should have saved."""
-        self._began = 0
+        self.began = 0
         """The last checkpoint before the stop."""
         self._own = own
         self._incarnation = self._durable = 0
@@ -206,7 +204,7 @@ class Deploy:
     def stop(self, facts: Facts) -> None:
         """Begin to have a majority save all calls so far."""
         self._on(Event.STOP)
-        self._incarnation, self._began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
+        self._incarnation, self.began, self._durable = facts.incarnation, facts.checkpoint, facts.durable
         self._began_s, self._deadline_s = facts.now_s, facts.now_s + STALL_S
 
     def interrupt(self) -> None:
@@ -229,8 +227,6 @@ class Deploy:
 
     def step(self, facts: Facts, revisions: Revisions, is_saved: bool) -> Effects:
         """Go on, if the facts allow. `is_saved` says that no call has written since the last checkpoint."""
-        if self.stage in _STOPPING:
-            self.is_unsaved = not is_on_disk(facts, is_saved) and (facts.is_closing or facts.newest <= self._began)
         if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts, is_saved)):
             self.interrupt()
         self._incarnation, before, request, unthrottles = facts.incarnation, self.stage, None, False
@@ -321,7 +317,7 @@ class Deploy:
         """
         if self._durable != facts.durable:
             self._durable, self._deadline_s = facts.durable, 2 * facts.now_s - self._began_s + STALL_S
-        may_save_alone = facts.has_quorum and not is_on_disk(facts, is_saved) and facts.newest <= self._began
+        may_save_alone = facts.has_quorum and not is_on_disk(facts, is_saved) and facts.newest <= self.began
         may_go_on = _can_save(facts) or facts.is_writing or may_save_alone
         return facts.now_s >= self._deadline_s or not may_go_on
 
