@@ -247,10 +247,10 @@ _ROWS: Final = (
         ("epaxos.engine.learner.serve", "peer not in self._peers.lanes and ", ""),
     ),
     (
-        "retired-behind-the-door",
+        "retired-during-a-holdback",
         "held-and-executed",
-        "the SCCs behind the door count as executed, so a voter that retires never applies them",
-        ("epaxos.execution.door", ".without(chain.from_iterable(self.held))", ""),
+        "SCCs that are held back count as executed, so a voter that retires never applies them",
+        ("epaxos.execution.holdback", ".without(chain.from_iterable(self.held))", ""),
     ),
     (
         "m08c-half-a-pull",

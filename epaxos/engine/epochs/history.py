@@ -26,7 +26,7 @@ from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.epochs.record_keys import EPOCHS, EPOCHS_END, Records, epoch_key, protocol_log, pulled_key
 from epaxos.engine.epochs.segment import Base, payload_of
 from epaxos.engine.submission import Limits
-from epaxos.execution.door import Door
+from epaxos.execution.holdback import Holdback
 from epaxos.execution.interface import Executor
 from epaxos.ids import EPOCH, Frontier, InstanceId, Lane
 from epaxos.protocols.interface import LogView, Protocol, Random
@@ -56,7 +56,7 @@ def behind_door(build: Build) -> Build:
 
     def built(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
         protocol, executor = build(configuration, lane, log)
-        return protocol, Door(executor)
+        return protocol, Holdback(executor)
 
     return built
 

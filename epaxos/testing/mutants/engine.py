@@ -86,7 +86,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         needs=(COMMITTED_VIEW,),
     ),
     Mutant(
-        name="no-door",
+        name="no-holdback",
         story="the SCCs behind a checkpoint run before the database has committed, so the snapshot has them too",
         edits=(("epaxos.engine.runner", "if applier.unviewed is not None and sccs[at:]:", "if False:"),),
         n=3,

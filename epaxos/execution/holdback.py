@@ -16,7 +16,7 @@ from epaxos.packing import count_commands
 from epaxos.protocols.interface import Order
 
 
-class Door:
+class Holdback:
     """An `Executor` around another. To all who ask, the `held` SCCs are decided and have not executed.
 
     Say that `SET k new` is held here, and another replica has answered it. If it counted as executed, a read of k would
