@@ -47,6 +47,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 
 markdown_extensions:
+  - sane_lists # a list begins at its own number, as on GitHub
   - tables
   - pymdownx.highlight
   - pymdownx.superfences:
