@@ -1,4 +1,7 @@
-"""From the files of `epaxos bench site` to one comparison. The files with the same start make one cell."""
+"""From the files of `epaxos bench site` to one comparison. The files with the same start make one cell.
+
+Saturation is noticed only on the machines that ran the load.
+"""
 
 from __future__ import annotations
 

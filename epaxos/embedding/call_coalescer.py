@@ -1,7 +1,8 @@
 """Concurrent calls share a command, and so its session number, header, reply and trip to the replica.
 
 `CallCoalescer` collects the calls of one pass of an event loop. `AsyncioCoalescer` runs in the program's loop, and
-`TrioCoalescer` in that of the replica, for tasks of trio and for threads.
+`TrioCoalescer` in that of the replica, for tasks of trio and for threads. The calls of a command wait together, so a
+key that other sites contend for delays all of them.
 """
 
 from __future__ import annotations

@@ -49,7 +49,10 @@ def _added(store: Store, entry: Entry) -> int:
 
 
 def is_harmless_script(store: Store, entry: Entry) -> bool:
-    """True for an entry of a script whose source shows that it calls no command that needs memory."""
+    """True for an entry of a script whose source shows that it calls no command that needs memory.
+
+    Redis refuses a script at its first write. Here that is too late: no replica can refuse a proposed command.
+    """
     if entry.op == Op.WITHIN and not OPERATIONS[(entry := inner(entry)).op].grows:
         return True
     if entry.op not in (Op.EVAL, Op.EVALSHA):

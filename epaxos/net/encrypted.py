@@ -51,7 +51,10 @@ def cause(error: ssl.SSLError) -> str:
 
 
 def member_uri(cluster: str, name: str) -> str:
-    """Return the subject alternative name that identifies a replica."""
+    """Return the subject alternative name that identifies a replica.
+
+    It is a URI, since addresses change, and host names match in any case and by wildcards.
+    """
     return f"{_SCHEME}{cluster}/{name}"
 
 

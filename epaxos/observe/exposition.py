@@ -1,4 +1,7 @@
-"""Prometheus's text format, written by its own library. This module is imported when metrics are first needed."""
+"""Prometheus's text format, written by its own library. This module is imported when metrics are first needed.
+
+The global registry of that library is not used: a process may embed several replicas.
+"""
 
 from __future__ import annotations
 

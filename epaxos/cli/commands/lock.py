@@ -36,7 +36,8 @@ def lock(
     The lock has one holder at a time, across all sites. It is renewed while the command runs. If it is lost, the
     command is stopped. The environment variable EPAXOS_TOKEN holds a fencing token, which grows with every holder.
 
-    Signals go to the command's process group. The lock is released when the whole group has exited.
+    Signals go to the command's process group. The lock is released when the whole group has exited. After
+    SIGKILL of this process the group is killed, and the lock expires after --ttl.
 
     Example: epaxos lock --wait 0 nightly -- ./backup.sh --full
     """

@@ -8,7 +8,8 @@ A transaction that writes a key writes all of its keys. It removes those that ha
 
 A connection that watches a key leaves a mark on it under a name of its own (16 random bytes). Every change of the key
 removes all its marks. EXEC runs its commands if it finds its marks on every key that it watches, and removes them in
-any case. So it notices every command in between, from any site, and a value that was changed and changed back.
+any case. So it notices every command in between, from any site, and a value that was changed and changed back. The
+marks of a replica that has crashed stay until their keys change.
 """
 
 from __future__ import annotations

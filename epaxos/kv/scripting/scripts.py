@@ -186,7 +186,10 @@ def script_flush(call: Call) -> bytes:
 
 
 def key_places(name: bytes, args: int) -> Sequence[int] | None:
-    """Return the places of the keys of a command, or None if it may touch others. See `lua.keys`."""
+    """Return the places of the keys of a command, or None if it may touch others. See `lua.keys`.
+
+    A finer answer needs no cluster version: the proposer logs the footprint, and every release executes by that.
+    """
     spec = TABLE.get(name.lower())
     if spec is None or spec.shape is Shape.LOCAL:
         return ()

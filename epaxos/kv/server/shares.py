@@ -105,7 +105,10 @@ class Shares:
         self._opening.get(session.tag, OrderedDict()).pop(session, None)
 
     def watching(self, client: Client, item: Item) -> Item:
-        """Return the item, or the refusal of a WATCH."""
+        """Return the item, or the refusal of a WATCH.
+
+        Marks are replicated, so closing their client at the memory limit would free them too late.
+        """
         if not (isinstance(item, Local) and item.args[0].lower() == b"watch"):
             return item
         keys = {key for key in item.args[1:] if key not in client.watched}
