@@ -28,7 +28,8 @@ PAUSE_S: Final = 0.5
 QUESTION: Final = ("EXISTS", "")
 """A read, which takes a quorum. A replica that is cut off still answers PING."""
 ROLE: Final = ("INFO", "replication")
-"""Asks whether a replica is ready. The reply does not queue after large values on the peer links."""
+"""Asks whether a replica is ready. The reply does not queue after large values on the peer links. The cost:
+with large or blocking commands in flight, the client leaves a cut-off replica only once that replica has noticed."""
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
 """Ask a replica over a new connection. Return the connection if the replica serves. Raises TooManyClients."""

@@ -4,6 +4,8 @@ A call arrives as data. The replica decodes it, and proposes it as its own: with
 a client reaches only marked methods, and can put nothing into the log that the class of the replicas does not accept.
 The statements of a `SqliteMachine` come the same way. A program must ask for all this with `clients=True`, since the
 client port of a released program could not change its state.
+
+Each call of a worker is a command of its own, whereas concurrent local calls share one.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 An EVALSHA has only its keys as its footprint, yet every replica must find the same script or none. So only commands
 that write the whole state change the cache: they are ordered against every EVALSHA. SCRIPT LOAD is no such command, and
-only they read what it has stored.
+only they read what it has stored. So a snapshot holds a loaded script twice once it is cached.
 
 A program may load its scripts once and rely on them, so the first ones stay. A program that puts values into the text
 of its scripts fills that room. Later scripts then go to the *overflow*, where they evict each other.
