@@ -8,7 +8,8 @@ temporary name, which expires if the command is killed, and is then renamed. A d
 skip their writes. The scripts name their keys, so they conflict with no other commands.
 
 A lock is an ordinary key, so only its form gives it away. Brought back, it would have no holder. Replaced, it would
-have two. And a counter of fencing tokens that returned with its old count would give its later tokens again.
+have two. And a counter of fencing tokens that returned with its old count would give its later tokens again. The
+script sees the present value, so no client can take a lock between the check and the write.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ class MachineDatabase(Database):
         return int(sccs)
 
     def commit(self, sccs: int) -> None:
-        """As `Database.commit`."""
+        """As `Database.commit`. It blocks the replica while it runs, as `apply` does."""
         seen = self._disk_history.seen(self._reached())
         position = cbor.dumps([VERSION, sccs, seen.disk, seen.incarnation, seen.life, seen.reached])
         try:

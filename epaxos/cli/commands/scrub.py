@@ -18,7 +18,8 @@ def scrub(at: str | None, config_path: str, overrides: Sequence[str], as_json: b
     """Check the disks of running replicas now, and have damaged records repaired.
 
     Each replica reads all its records, at most 16 MiB a second, while it serves. It does so once a day by itself. Exit
-    0 if every replica was checked and is sound; otherwise 1. An interrupt does not stop the replicas' checks.
+    0 if every replica was checked and is sound; otherwise 1. An interrupt does not stop the replicas' checks. It needs
+    the role admin.
 
     Example: epaxos scrub --config cluster.toml
     """
