@@ -185,7 +185,6 @@ def run(
 ) -> Closed:
     """Run a load and return its outcome. This blocks its thread. Raises OSError if a connection cannot be opened."""
     clients: dict[int, _Client] = {}
-    system.demand("this benchmark")
     poll = system.epoll()
     try:
         for number in range(load.clients):

@@ -53,7 +53,8 @@ class PeerCapabilities:
             return
         reported = {peer.name: peer.report.capabilities or self._known.get(peer.name) for peer in self._roster.others()}
         self._known = {name: theirs for name, theirs in reported.items() if theirs}
-        self.differing = {name: theirs for name, theirs in self._known.items() if theirs != self._own}
+        self.differing.clear()  # the machine has this dict too
+        self.differing.update((name, theirs) for name, theirs in self._known.items() if theirs != self._own)
         if self._known != self._stored and self._version.agreed >= STORED_SINCE:
             self._stored = self._known
             self._put(SaveRecord(KEY, cbor.dumps(self._known)))

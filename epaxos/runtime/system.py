@@ -60,7 +60,7 @@ if sys.platform == "linux":
 
 else:
     READABLE = WRITABLE = 0
-    epoll: Callable[[], Any]
+    epoll: Callable[[], Any] = partial(demand, "this load")
 
 
 class Bell:

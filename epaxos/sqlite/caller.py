@@ -124,10 +124,15 @@ async def _report_versions(replica: Replica) -> None:
         await next_tick(LOOK_S)
 
 
+def _runtime_in(capabilities: bytes, own: str) -> str:
+    runtime = capabilities.partition(b"\n")[0].decode(errors="replace")[:40]
+    return "a build with other functions or modules" if runtime == own else runtime
+
+
 def _look(replica: Replica) -> None:
     machine = cast(ServedMachine, replica.machine)
     found = [
-        f"{machine.runtime} runs here, and {theirs.decode(errors='replace'):.40} at {name}: results may differ"
+        f"{machine.runtime} runs here, and {_runtime_in(theirs, machine.runtime)} at {name}: results may differ"
         for name, theirs in sorted(replica.dispatcher.differing_capabilities.items())
     ]
     for text in found:

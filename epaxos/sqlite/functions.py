@@ -7,6 +7,7 @@ import re
 import sqlite3
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -23,6 +24,13 @@ _LOCAL: Final = re.compile(
     r"|sqlite_(version|source_id|compileoption_.*)"
 )
 """The functions whose results differ between replicas. An authorizer would not see them in a default."""
+
+
+def features() -> list[str]:
+    """Return the functions and modules of this SQLite, as `function:sin`. Builds of one version differ in them."""
+    with closing(sqlite3.connect(":memory:")) as db:
+        lists = {kind: db.execute(f"PRAGMA {kind}_list").fetchall() for kind in ("function", "module")}
+    return sorted({f"{kind}:{row[0]}" for kind, rows in lists.items() for row in rows})
 
 
 class Functions:

@@ -18,8 +18,8 @@ import trio
 
 from epaxos.command import READ, Command
 from epaxos.embedding.object_port import ObjectPort, ServedMachine
-from epaxos.embedding.outcomes import is_host_failure
 from epaxos.errors import ConfigError, MachineError, Refused
+from epaxos.machines.host_failures import is_host_failure
 from epaxos.machines.interface import DurableStateMachine
 from epaxos.machines.opaque import OPAQUE_OP
 from epaxos.machines.spool import Spool
@@ -28,6 +28,7 @@ from epaxos.runtime.long_calls import CALLS
 from epaxos.sqlite.caller import serving
 from epaxos.sqlite.commands import HEAD_BYTES, KEY, QUERY, REFUSAL, TRIAL, WRITE, Head, Rows, parse
 from epaxos.sqlite.file import File
+from epaxos.sqlite.functions import features
 from epaxos.sqlite.snapshots import copied_view, foreign_view
 from epaxos.sqlite.statements import Full, Statements
 
@@ -42,7 +43,7 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
     machine_name: ClassVar[str] = "sqlite"
     commits_before_view: ClassVar[bool] = True
     runtime = f"SQLite {sqlite3.sqlite_version}"
-    capabilities = runtime.encode()
+    capabilities = " ".join([f"{runtime}\n", *features()]).encode()
 
     def __init__(self, path: str | PathLike[str] | None = None) -> None:
         """`path` is the file of this replica, which opens it. Without one, each start fills a temporary file."""
@@ -95,7 +96,7 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
 
     @cached_property
     def _statements(self) -> Statements:
-        statements = Statements(self._file.db)
+        statements = Statements(self._file.db, self._is_at_a_peer)
         self._closing.callback(statements.functions.close)
         return statements
 
@@ -117,6 +118,9 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         self._kept = Spool(None if self._path is None else self._path.parent)
         """The writes since the last commit. A replica that catches up may run very many before it can commit."""
         self._kept_bytes, self.asks_for_commit = 0, False
+
+    def _is_at_a_peer(self, feature: str) -> bool:
+        return any(feature.encode() in each.partition(b"\n")[2].split() for each in self.differing.values())
 
     def _check_whole(self) -> None:
         if self._failure:

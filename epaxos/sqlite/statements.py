@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from functools import cached_property
 from itertools import count, product
@@ -53,6 +54,7 @@ _RESULTS: Final = {
 """The errors that every replica has alike."""
 _IN_A_FUNCTION: Final = "user-defined function raised exception"
 _DENIED_FUNCTION: Final = "not authorized to use function"
+_LACKING: Final = re.compile(r"no such (function|module): (\w+)")
 _IN_ANY_VERSION: Final = re.compile(r"already exists$|^duplicate column name")
 
 
@@ -70,8 +72,10 @@ class Full(MachineError):
 class Statements:
     """The statements of the program at one connection."""
 
-    def __init__(self, db: sqlite3.Connection) -> None:
+    def __init__(self, db: sqlite3.Connection, is_at_a_peer: Callable[[str], bool]) -> None:
+        """`is_at_a_peer` says whether another voter has one of `functions.features`."""
         self._db = db
+        self._is_at_a_peer = is_at_a_peer
         self.functions = Functions(db, self._refuse, self._is_stored)
         self.ending: Exception | None = None
         """The error that ends the command, even if `run` catches it."""
@@ -291,6 +295,12 @@ class Statements:
             self._end_with(
                 MachineError(f"SQLite {sqlite3.sqlite_version} fails a write of {version}, so install that: {text}")
             )
+        if (
+            head.kind == WRITE
+            and (lack := _LACKING.search(text))
+            and self._is_at_a_peer(":".join(lack.groups()).lower())
+        ):
+            self._end_with(MachineError(f"another voter has what this build of SQLite lacks, so install that: {text}"))
         if "one statement at a time" in text:
             text = "a call of `execute` or `query` has one statement: pass a list of them to `transaction`"
         if head.kind != QUERY and not self._db.in_transaction:  # as by ON CONFLICT ROLLBACK

@@ -15,16 +15,17 @@ _FILLERS: Final = frozenset({"NOP", "EXTENDED_ARG"})
 _JUMPS: Final = frozenset(dis.hasjrel + dis.hasjabs)
 
 
-def _steps(code: CodeType) -> list[dis.Instruction]:
+def steps_of(code: CodeType) -> list[dis.Instruction]:
+    """Return the instructions of some code, without those that do nothing."""
     return [step for step in dis.get_instructions(code) if step.opname not in _FILLERS]
 
 
-def _nested(code: CodeType) -> Iterator[CodeType]:
+def nested(code: CodeType) -> Iterator[CodeType]:
     """Yield the code of a function, and that of the functions and comprehensions in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _nested(constant)
+            yield from nested(constant)
 
 
 def _loads(step: dis.Instruction, names: tuple[str, ...]) -> bool:
@@ -45,7 +46,7 @@ def assigned(code: CodeType) -> Iterator[str]:
 
 def paths_on_self(code: CodeType) -> Iterator[list[str]]:
     """Yield the names in each expression such as `self.numbers.add`."""
-    for steps in map(_steps, _nested(code)):
+    for steps in map(steps_of, nested(code)):
         for at, step in enumerate(steps):
             if _loads(step, code.co_varnames[:1]):
                 attributes = takewhile(lambda each: each.opname in ("LOAD_ATTR", "LOAD_METHOD"), steps[at + 1 :])
@@ -54,7 +55,7 @@ def paths_on_self(code: CodeType) -> Iterator[list[str]]:
 
 def names_in(code: CodeType) -> tuple[set[str], set[str]]:
     """Return the global names that a function loads, and the attributes that it uses."""
-    steps = [step for each in _nested(code) for step in _steps(each)]
+    steps = [step for each in nested(code) for step in steps_of(each)]
     attributes = {step.argval for step in steps if step.opname.endswith(("_ATTR", "_METHOD"))}
     return {step.argval for step in steps if step.opname == "LOAD_GLOBAL"}, attributes
 
@@ -71,8 +72,8 @@ def body_hash(function: Callable[..., Any], cls: type) -> str:
     It ignores comments, docstrings and the place in the file. It differs between minor versions of Python.
     """
     found = list[object]()
-    for code in _nested(function.__code__):
-        steps = _steps(code)
+    for code in nested(function.__code__):
+        steps = steps_of(code)
         for step in steps:
             value = step.argval
             if step.opcode in _JUMPS:

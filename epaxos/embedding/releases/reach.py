@@ -16,7 +16,7 @@ from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from itertools import pairwise
-from types import FunctionType, ModuleType
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, Final
 
 from epaxos.embedding.encoding.forms import is_model
@@ -35,17 +35,25 @@ _DEPTH_MAX: Final = 8
 class Reach:
     """`found` has each function, and the text of each constant, with the name by which it is reached."""
 
-    def __init__(self, method: Any, owner: type, classes: Iterable[type], parts: Iterable[str]) -> None:
-        """The state and the arguments may have `classes`. `parts` are the paths of the nested objects."""
+    def __init__(
+        self, method: Any, owner: type, classes: Iterable[type], parts: Iterable[str], also: Iterable[Any] = ()
+    ) -> None:
+        """The state and the arguments may have `classes`. `parts` are the paths of the nested objects.
+
+        The search starts from the method, and from those in `also`.
+        """
         self.found: set[tuple[str, FunctionType | str]] = set()
+        self.outside: set[str] = set()
+        """The names of the packages and of the built-in functions that are reached, under whatever name."""
         self._body, self._home = inspect.unwrap(method), owner.__module__.partition(".")[0]
         self._parts = {"", *(each.rpartition(".")[2] for each in parts)}
-        self._names, self._on_self, self._seen = set[str](), set[str](), set[FunctionType]()
+        self._names, self._on_self, self.functions = set[str](), set[str](), set[FunctionType]()
         self._scopes: dict[Any, bool] = dict.fromkeys((owner, *classes), False)
         """The classes and modules whose attributes count. True for those that the code names, and so may construct."""
-        self._take("", method)
+        for each in (method, *also):
+            self._take("", each)
         before = None
-        while before != (before := (len(self._seen), dict(self._scopes))):  # further code names further attributes
+        while before != (before := (len(self.functions), dict(self._scopes))):  # further code names further attributes
             for scope, is_made in before[1].items():
                 for name, value in self._members(scope, is_made):
                     self._take(name, value)
@@ -70,6 +78,9 @@ class Reach:
         elif kind.__module__ in ("builtins", "functools"):
             inner = [("", getattr(value, each)) for each in _WRAPPED if hasattr(value, each)]
         self._scopes.setdefault(type(value), False)
+        if type(value) is BuiltinFunctionType:
+            self.outside.add(value.__name__)
+        self.outside.add(_package_of(value))
         if type(value) is FunctionType:
             self._take_function(name, value)
         for key, each in inner if depth else ():
@@ -77,14 +88,14 @@ class Reach:
 
     def _take_function(self, name: str, function: FunctionType) -> None:
         code, names = function.__code__, function.__globals__
-        is_generated = code.co_filename.startswith("<") and names is not self._body.__globals__
+        is_generated = code.co_filename.startswith("<") and names is not getattr(self._body, "__globals__", None)
         if is_generated or "__create_fn__" in code.co_qualname or not self._is_own(names.get("__name__", "")):
             return
         if function is not self._body:
             self.found.add((name, function))
-        if function in self._seen:
+        if function in self.functions:
             return
-        self._seen.add(function)
+        self.functions.add(function)
         loaded, attributes = names_in(code)
         self._names |= attributes
         self._on_self |= attributes if "super" in loaded else set()
@@ -113,6 +124,14 @@ class Reach:
             if issubclass(scope, Enum):
                 yield from (each for each in scope.__members__.items() if self._names & {each[0], "value"})
             yield from _construction(scope) if is_made else ()
+
+
+def _package_of(value: Any) -> str:
+    """Return the package of a module, a class or a function, and otherwise that of the value's class."""
+    kind = type(value)
+    is_code = issubclass(kind, type | FunctionType | BuiltinFunctionType)
+    name = value.__name__ if kind is ModuleType else (value if is_code else kind).__module__
+    return str(name).partition(".")[0]
 
 
 def _unless_setting(name: str, value: Any) -> Any:

@@ -267,6 +267,21 @@ def test_the_error_of_a_pure_function_is_the_result_of_the_call(function):
         call(opened(Pure), "run")
 
 
+def test_a_zone_that_only_this_host_lacks_stops_it(monkeypatch):
+    class Diary(epaxos.Replicated):
+        @epaxos.writes
+        def book(self, zone):
+            zoneinfo.ZoneInfo(zone)
+
+    machine = opened(Diary)
+    monkeypatch.setattr("epaxos.embedding.deploys.zone_names", lambda: {"Europe/New"})
+    machine.differing = {"VA": ObjectMachine(Diary).capabilities}
+    with pytest.raises(zoneinfo.ZoneInfoNotFoundError):
+        call(machine, "book", "Europe/Wrong")
+    with pytest.raises(epaxos.MachineError, match="depends on the host"):
+        call(machine, "book", "Europe/New")
+
+
 def test_a_released_lock_leaves_nothing_and_its_tokens_still_rise():
     machine, tokens = opened(epaxos.ReplicatedLock), []
     for taken_ms, released_ms in (1_000, 1_000), (1_000, 1_005), (900, 1_010):

@@ -1,0 +1,103 @@
+"""What is a failure of the host, and which traits of its host a class may use."""
+
+import codecs
+import encodings.aliases
+import locale
+import math
+import os
+import sys
+import time
+import zoneinfo
+from contextlib import suppress
+from datetime import UTC, datetime
+from math import exp as grow
+
+import pytest
+
+import epaxos
+from epaxos.embedding.releases.traits import traits_of
+from epaxos.machines import host_failures
+from epaxos.machines.host_failures import is_host_failure
+from epaxos.peers.hosts import Trait
+
+DUBLIN = zoneinfo.ZoneInfo("Europe/Dublin")
+
+
+def fails_the_host(function, *more):
+    with pytest.raises(Exception) as caught:
+        function()
+    return is_host_failure(caught.value, *more)
+
+
+def translated():
+    try:
+        zoneinfo.ZoneInfo("Europe/Nowhere")
+    except KeyError:
+        raise ValueError("no such zone") from None
+
+
+def raised_by_the_program():
+    raise locale.Error("unsupported locale setting")
+
+
+@pytest.mark.parametrize("function", [lambda: zoneinfo.ZoneInfo("Europe/Nowhere"), translated])
+def test_a_missing_zone_is_a_result_unless_the_host_lacks_files(function, monkeypatch):
+    assert not fails_the_host(function)
+    assert fails_the_host(function, lambda: {"Europe/Nowhere"})
+    monkeypatch.setattr(host_failures, "zone_names", lambda: {"UTC"})
+    assert fails_the_host(function)
+
+
+def test_a_missing_locale_file_or_variable_fails_the_host():
+    assert fails_the_host(lambda: locale.setlocale(locale.LC_TIME, "xx_YY.UTF-8"))
+    assert fails_the_host(lambda: os.stat("/no/such/file"))
+    assert fails_the_host(lambda: os.environ["NO SUCH VARIABLE"])
+    assert not fails_the_host(raised_by_the_program)
+    assert not fails_the_host(lambda: {}["No such key"])
+
+
+def test_a_missing_codec_fails_the_host_and_no_name_does_on_a_whole_one(monkeypatch):
+    monkeypatch.setattr(encodings, "_cache", {})
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "encodings.iso2022_jp_3", None)
+        assert fails_the_host(lambda: "x".encode("ISO-2022-JP-3"))
+    for name in ("utf-9", "", "..", "a.b", "aliases", "__init__", "oem", "ü", *encodings.aliases.aliases):
+        with suppress(UnicodeError):
+            try:
+                codecs.lookup(f"{name}")
+            except LookupError as error:
+                assert name == "iso2022jp_3" or not is_host_failure(error), name
+
+
+def helper(x):
+    return 0.5**x
+
+
+def imports_it(x):
+    from math import sin
+
+    return sin(x)
+
+
+@pytest.mark.parametrize(
+    "function, traits",
+    [
+        (lambda x: helper(x), {Trait.LIBM}),
+        (lambda x: math.log(x), {Trait.LIBM}),
+        (lambda x: grow(x), {Trait.LIBM}),
+        (imports_it, {Trait.LIBM}),
+        (lambda x: epaxos.random().expovariate(x), {Trait.LIBM}),
+        (lambda x: round(math.sqrt(x) / 3) + math.floor(x) + 2**10, set()),
+        (lambda x: x.log.append(x.timestamp), set()),
+        (lambda x: time.localtime(x), {Trait.LOCAL_TIME}),
+        (lambda x: epaxos.now().astimezone().hour, {Trait.LOCAL_TIME}),
+        (lambda x: datetime.fromtimestamp(max(x, 0)).hour, {Trait.LOCAL_TIME}),
+        (lambda x: datetime.fromisoformat(x).timestamp(), {Trait.LOCAL_TIME}),
+        (lambda x: datetime.fromtimestamp(int(x), tz=UTC).astimezone(UTC), set()),
+        (lambda x: epaxos.now().timestamp(), set()),
+        (lambda x: x.astimezone(DUBLIN), {Trait.ZONES}),
+        (lambda x: x.astimezone(zoneinfo.ZoneInfo(x)), {Trait.ZONES}),
+    ],
+)
+def test_the_traits_that_a_class_may_use(function, traits):
+    assert traits_of(type("Machine", (epaxos.StateMachine,), {"do_it": function, "__module__": __name__})) == traits
