@@ -157,4 +157,4 @@ def test_classic_and_scheduled_epaxos_are_named_wherever_they_ran() -> None:
         " ".join(result["table"].split()),
         " ".join(filter(lambda part: isinstance(part, str), section(result))),
     ):
-        assert "classic EPaxos takes" in said and "scheduled EPaxos takes" in said and "epaxos, scheduled" in said
+        assert "scheduled EPaxos is fastest" in said and "classic EPaxos takes" in said and "epaxos, scheduled" in said
