@@ -76,6 +76,7 @@ def tape(
     run_seed(seed, protocol=protocol, n=n, play=play, without=without, commands=commands, tape=taped)
     swarm = faults.draw(Forks(seed), n, frozenset(without))
     settings = {
+        **USUAL,
         "n": n,
         "protocol": protocol,
         "retry_us": swarm.retry_us,
