@@ -51,7 +51,8 @@ def test_a_follower_on_a_slow_link_is_sent_the_log_once(bytes_per_s: int, queue_
 
 
 def test_batches_that_queue_on_a_slow_link_are_forwarded_once() -> None:
-    lab = VirtualBench(MATRIX, protocol="raft", leader=0, bytes_per_s=500_000)
+    limits = Limits(batch_commands=1, batch_inflight=64)
+    lab = VirtualBench(MATRIX, protocol="raft", leader=0, limits=limits, bytes_per_s=500_000)
     lab.run_until(LED_US)
     for number in range(40):
         lab.after(number * 2_000, lab.ask, 2, b"%d" % number, bytes(50_000))
