@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, count, product
 from unittest.mock import patch
 
@@ -16,6 +16,7 @@ from epaxos.embedding.releases.revisions import Revisions
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot import write_pace
 from epaxos.engine.snapshot.store import Snapshots
+from epaxos.errors import Rejected
 from epaxos.messages import MAX_PART_BYTES
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import SYNC_US, until
@@ -25,6 +26,8 @@ from tests.support.pairs import Pairs
 pytestmark = pytest.mark.trio
 
 PARTS = 8
+CHECKPOINTS_MAX = 30
+"""A case has up to seven stops and switches, and each needs a few. Replicas that chase each other's take more."""
 SLOW_S = {"snapshot": 1.6 * stages.STALL_S, "fetch": 1.2 * stages.FETCH_S, "load": 1.5 * stages.RECONNECT_S}
 """Each takes longer than the wait that could be mistaken for its end."""
 
@@ -46,11 +49,16 @@ def slow(sites, work, names):
         wire.bytes_per_s = None
 
 
+def has_state(sites, name):
+    with suppress(Rejected):  # it is loading a snapshot
+        return name in sites.at and sites.replica(name).dispatcher.driver.engine.snapshots.has_state
+    return False
+
+
 async def stop(sites, *names, kill=False):
     """A clean stop has a majority save all calls. If all replicas have a state and stop, the slowest is not awaited."""
     before = sites.count("stopped_unsaved")
-    engines = [sites.replica(name).dispatcher.driver.engine for name in names if name in sites.at]
-    may_be_outrun = sum(each.snapshots.has_state for each in engines) == len(sites.names)
+    may_be_outrun = sum(has_state(sites, name) for name in names) == len(sites.names)
     await sites.stop(*names, kill=kill)
     assert sites.count("stopped_unsaved") - before <= may_be_outrun
 
@@ -121,6 +129,7 @@ async def play(protocol, seed, *, work, at, action, is_repeated):
             if sites.release[name] is not release:
                 await deploy(sites, release, [name])
         await sites.check()
+        assert sites.replica("CA").status()["checkpoints"]["executed"] <= CHECKPOINTS_MAX
         return took_s >= SLOW_S[work]
 
 
@@ -151,6 +160,12 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
         if case is not pinned:
             pairs.count(**case)
     pairs.check()
+
+
+async def test_two_peers_that_help_a_stop_do_not_chase_its_snapshots(autojump_clock, monkeypatch):
+    """With this seed, both ask for a checkpoint at the same moment."""
+    monkeypatch.setattr(caller, "PAUSE_S", 0.25)
+    await play("raft", 75, work="fetch", at="all", action="one stops", is_repeated=True)
 
 
 async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_ones(autojump_clock):

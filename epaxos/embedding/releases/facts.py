@@ -48,6 +48,7 @@ def facts_of(driver: Driver) -> Facts:
     """Return what a replica knows now. Nothing in it refers to the incarnation."""
     engine, snapshots = driver.engine, driver.engine.snapshots
     return Facts(
+        name=driver.name,
         now_s=trio.current_time(),
         incarnation=driver.incarnation,
         others=other_voters(driver),

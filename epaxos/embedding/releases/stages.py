@@ -120,6 +120,7 @@ class Voter(NamedTuple):
 class Facts(NamedTuple):
     """What a replica knows at one moment."""
 
+    name: str
     now_s: float
     incarnation: int
     others: tuple[Voter, ...]
@@ -246,8 +247,9 @@ class Deploy:
         if facts.newest < awaited and self._request is None:
             progress = facts.newest, facts.is_writing
             if unthrottles := progress != self._pressed or facts.now_s >= self._again_s:
+                defers = progress != self._pressed and facts.newest >= self.awaited and not _helps_first(facts)
                 self._pressed, self._again_s = progress, facts.now_s + AGAIN_S
-                request = self._request = None if facts.is_writing else Ask.CHECKPOINT
+                request = self._request = None if facts.is_writing or defers else Ask.CHECKPOINT
             wake_s = min(wake_s, self._again_s)
         is_idle = self.stage in (Stage.OPEN, Stage.STOPPED) and asked <= facts.newest
         return Effects(request, unthrottles, is_idle, wake_s if self.stage is before else facts.now_s)
@@ -329,6 +331,16 @@ def is_on_disk(facts: Facts, is_saved: bool) -> bool:
     next release starts from the one before, and finds the old calls between the two.
     """
     return is_saved and not facts.is_writing and not facts.has_failed
+
+
+def _helps_first(facts: Facts) -> bool:
+    """True if this replica asks at once for the snapshot that a peer awaits. The others wait for `AGAIN_S`.
+
+    Say that CA awaits snapshot 4, and VA and IR both ask. They take snapshot 5, and are busy at checkpoint 6, where CA
+    replaces its unconfirmed one. So CA awaits 6, and both ask again, for ever.
+    """
+    helpers = (each for each in facts.others if each.is_linked and not each.report.awaited_checkpoint)
+    return all(facts.name < each.name for each in helpers)
 
 
 def _can_save(facts: Facts, loading: int = 0) -> bool:
