@@ -5,10 +5,12 @@ Scalars, lists, dicts and the fields of records are written without a call of Py
 """
 
 cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem, PyDict_Next
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.ref cimport Py_XDECREF, PyObject
+from cpython.pyport cimport PY_SSIZE_T_MAX
 from libc.math cimport isfinite
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.string cimport memcpy
@@ -20,6 +22,7 @@ from epaxos.embedding.encoding import encoder as pure, forms
 cdef extern from "Python.h":
     int64_t PyLong_AsLongLongAndOverflow(object value, int *overflow) except? -1
     const char *PyUnicode_AsUTF8AndSize(object text, Py_ssize_t *size) except NULL
+    bint PyUnicode_IS_ASCII(object text)
     PyObject *new_bytes "PyBytes_FromStringAndSize"(const char *data, Py_ssize_t size) except NULL
     int resize_bytes "_PyBytes_Resize"(PyObject **data, Py_ssize_t size) except -1
     bint PyGC_Disable()
@@ -44,6 +47,7 @@ cdef enum:
 cdef int DEPTH_MAX = forms.DEPTH_MAX
 cdef int REFERENCE = forms.REFERENCE
 cdef int BUILT_IN = forms.BUILT_IN
+cdef Py_ssize_t PIECE_BYTES = pure.PIECE_BYTES
 cdef uint64_t LIST_SEED = pure.LIST_SEED
 cdef uint64_t MAP_SEED = pure.MAP_SEED
 cdef uint32_t TABLES[8][256]
@@ -157,10 +161,12 @@ cdef class Encoder:
         writer.encoder = self
         return writer.whole(value)
 
-    def encode_shared(self, values):
+    def encode_shared(self, values, spill=None):
         """See `PyEncoder.encode_shared`."""
         cdef Writer writer = Writer.__new__(Writer)
         writer.encoder, writer.seen = self, {}
+        if spill is not None:
+            writer.spill, writer.piece_bytes = spill, PIECE_BYTES
         return map(writer.whole_without_gc, list(values))
 
 
@@ -170,11 +176,16 @@ cdef class Writer:
 
     cdef Encoder encoder
     cdef dict seen
+    cdef object spill
+    cdef Py_ssize_t piece_bytes
     cdef uint64_t count
     cdef PyObject *out
     cdef uint8_t *begin
     cdef uint8_t *at
     cdef uint8_t *end
+
+    def __cinit__(self):
+        self.piece_bytes = PY_SSIZE_T_MAX
 
     def __dealloc__(self):
         Py_XDECREF(self.out)
@@ -205,6 +216,11 @@ cdef class Writer:
         resize_bytes(&self.out, capacity)
         self.begin = <uint8_t *>PyBytes_AS_STRING(<object>self.out)
         self.at, self.end = self.begin + size, self.begin + capacity
+        return 0
+
+    cdef int flush(self) except -1:
+        self.spill(self.begin[: self.at - self.begin])
+        self.at = self.begin
         return 0
 
     cdef inline int head(self, uint8_t major, uint64_t number) except -1:
@@ -252,20 +268,21 @@ cdef class Writer:
         """Write any value, and return its digest. With no more references than `holders` it cannot occur twice."""
         cdef Py_ssize_t size
         cdef const char *data
-        cdef int overflow = 0, i
+        cdef int overflow = 0
         cdef int64_t number
         cdef double real
         cdef uint64_t bits = 0
-        if type(value) is str or type(value) is bytes:
-            if type(value) is str:
-                data = PyUnicode_AsUTF8AndSize(value, &size)
-                i = self.head(TEXT, size)
-            else:
-                data, size = PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value)
-                i = self.head(BYTES, size)
-            self.append(data, size)
-            size += i
-        elif type(value) is int:
+        if self.at - self.begin >= self.piece_bytes:
+            self.flush()
+        if type(value) is str:
+            if not PyUnicode_IS_ASCII(value):  # the next call would leave a copy in the string, for as long as it lives
+                value = (<str>value).encode()
+                return self.write_string(TEXT, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
+            data = PyUnicode_AsUTF8AndSize(value, &size)
+            return self.write_string(TEXT, data, size)
+        if type(value) is bytes:
+            return self.write_string(BYTES, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
+        if type(value) is int:
             number = PyLong_AsLongLongAndOverflow(value, &overflow)
             if overflow:
                 return self.write_rare(value)
@@ -281,6 +298,18 @@ cdef class Writer:
         else:
             return self.write_once(value, depth, holders)
         return digest_of(self.at - size, size)
+
+    cdef inline uint64_t write_string(self, uint8_t major, const char *data, Py_ssize_t size) except? 0:
+        cdef Py_ssize_t at, whole = self.head(major, size) + size
+        cdef uint32_t crc
+        if size < self.piece_bytes:
+            self.append(data, size)
+            return digest_of(self.at - whole, whole)
+        crc = crc32_of(data, size, <uint32_t>digest_of(self.at - (whole - size), whole - size))
+        self.flush()
+        for at in range(0, size, self.piece_bytes):
+            self.spill(data[at : min(at + self.piece_bytes, size)])
+        return <uint64_t>whole << 32 | crc
 
     cdef uint64_t write_rare(self, object value) except? 0:
         data, digest = pure.scalar(value)
@@ -342,6 +371,12 @@ cdef class Writer:
         form = <Form>found
         if form.fields and not (form.has_dict and len(value.__dict__) != len(form.fields)):
             return self.write_fields(value, form, depth)
+        if type(value) is bytearray and form.tag == BUILT_IN:  # its form would copy it
+            self.head(TAG, BUILT_IN)
+            self.head(ARRAY, 2)
+            self.append_bytes(form.name)
+            with memoryview(value):  # no other thread resizes it meanwhile
+                return mix(mix(form.seed + self.write_string(BYTES, PyByteArray_AS_STRING(value), len(value))))
         if type(value) is tuple and form.tag == BUILT_IN:
             items = <tuple>value
         else:

@@ -10,7 +10,7 @@ from time import monotonic
 
 from epaxos.command import HEADER, Batch
 from epaxos.machines.guard import Guard
-from epaxos.machines.interface import DescribedMachine, DurableStateMachine, Frozen, StateMachine
+from epaxos.machines.interface import DescribedMachine, DurableStateMachine, Frozen, FrozenChunks, StateMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.machines.spool import Directory, spooled
 from epaxos.packing import read_mask
@@ -61,6 +61,13 @@ class HostedMachine(OpaqueMachine):
         frozen = super().freeze()
         self.frozen_s = took_s if (took_s := monotonic() - began_s) >= SLOW_S else 0.0
         return frozen
+
+    def freeze_for_backup(self) -> Frozen:
+        """No replica compares this state, so it does not count for the measures."""
+        if not isinstance(self.machine, DescribedMachine):
+            return super().freeze()
+        view = self.machine.backup_view(None if self._directory is None else str(self._directory))
+        return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
 
     def _view(self) -> Iterable[bytes]:
         has_own = getattr(self.machine.frozen_view, "__func__", None) is not StateMachine.frozen_view

@@ -159,6 +159,10 @@ class OpaqueMachine(BatchMachine):
         view = self._view()
         return view if isinstance(view, FrozenChunks) else FrozenChunks(view)
 
+    def freeze_for_backup(self) -> Frozen:
+        """As `freeze`, for a state that becomes no snapshot here. It may yield a `Piece`."""
+        return self.freeze()
+
     def _view(self) -> Iterable[bytes]:
         return self.machine.frozen_view()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import marshal
 import tempfile
 import weakref
@@ -10,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, overload
 
+from epaxos.checksum import crc32
 from epaxos.runtime import system
 
 Directory = Path | str | None
@@ -27,6 +29,7 @@ class _Block(NamedTuple):
     first: int
     offset: int
     size_bytes: int
+    crc: int
 
 
 class Spool(Sequence[bytes]):
@@ -51,8 +54,8 @@ class Spool(Sequence[bytes]):
             if self._file is None:
                 self._file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115  # the next line closes it
                 weakref.finalize(self, self._file.close)
-            offset = self._file.tell()
-            self._blocks.append(_Block(self._written, offset, self._file.write(marshal.dumps(self._rest))))
+            offset, data = self._file.tell(), marshal.dumps(self._rest)
+            self._blocks.append(_Block(self._written, offset, self._file.write(data), crc32(data)))
             self._file.flush()
             self._written, self._rest, self._rest_bytes = len(self), [], 0
 
@@ -62,7 +65,10 @@ class Spool(Sequence[bytes]):
 
     def _read(self, block: _Block) -> list[bytes]:
         assert self._file is not None
-        chunks: list[bytes] = marshal.loads(system.pread(self._file.fileno(), block.size_bytes, block.offset))
+        data = system.pread(self._file.fileno(), block.size_bytes, block.offset)
+        if crc32(data) != block.crc:  # the state gets its own checksum only afterwards
+            raise OSError(errno.EIO, "the disk gave back something else than was written")
+        chunks: list[bytes] = marshal.loads(data)
         return chunks
 
     def __len__(self) -> int:

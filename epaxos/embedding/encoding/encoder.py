@@ -24,8 +24,13 @@ from epaxos.embedding.encoding.forms import DEPTH_MAX, REFERENCE, SCALARS, Form
 TOO_DEEP: Final = f"a value is nested more than {DEPTH_MAX} levels deep, or contains itself"
 LIST_SEED: Final = 0x9E3779B97F4A7C15
 MAP_SEED: Final = 0xC2B2AE3D27D4EB4F
+PIECE_BYTES: Final = 1 << 18
+"""The size from which a `Spill` gets what is encoded so far."""
 _MASK: Final = (1 << 64) - 1
 _TEXT, _ARRAY, _MAP, _TAG = 0x60, 0x80, 0xA0, 0xC0
+
+Spill = Callable[[bytes], None]
+"""Takes the next piece of a large encoding, which then never is in memory as a whole."""
 
 
 def _head(major: int, number: int) -> bytes:
@@ -67,18 +72,22 @@ class PyEncoder:
 
     def encode(self, value: Any) -> tuple[bytes, int]:
         """Return the encoding and the digest of a value. An object that occurs twice in it is written twice."""
-        return _Writer(self, None).whole(value)
+        return _Writer(self, None, None).whole(value)
 
-    def encode_shared(self, values: Iterable[Any]) -> Iterator[tuple[bytes, int]]:
-        """Yield the same for each value. An object that has occurred before is written as a reference."""
-        return map(_Writer(self, {}).whole, values)
+    def encode_shared(self, values: Iterable[Any], spill: Spill | None = None) -> Iterator[tuple[bytes, int]]:
+        """Yield the same for each value. An object that has occurred before is written as a reference.
+
+        With `spill`, it yields only the rest of each encoding.
+        """
+        return map(_Writer(self, {}, spill).whole, values)
 
 
 class _Writer:
     """The state of one run of the encoder."""
 
-    def __init__(self, encoder: PyEncoder, seen: dict[int, tuple[int, int, Any]] | None) -> None:
+    def __init__(self, encoder: PyEncoder, seen: dict[int, tuple[int, int, Any]] | None, spill: Spill | None) -> None:
         self._encoder = encoder
+        self._spill = spill
         self._seen = seen
         """The number, the digest and the object, by its id. Holding the object keeps its id from being used again."""
         self._out = bytearray()
@@ -89,6 +98,9 @@ class _Writer:
         return bytes(self._out), digest
 
     def _write(self, value: Any, depth: int) -> int:
+        if self._spill and len(self._out) >= PIECE_BYTES:
+            self._spill(bytes(self._out))
+            self._out.clear()
         if type(value) in SCALARS:
             data, digest = scalar(value)
             self._out += data

@@ -142,7 +142,7 @@ class Backups(Sleeper):
             return
         self.end_from_memory("another backup from memory has begun at this replica")
         try:
-            frozen = applier.freeze()
+            frozen = applier.freeze(is_backup=True)
         except Exception as error:  # noqa: BLE001  # from the code of the user: this may be the last replica that runs
             item.refused(unsaved(error))
             return

@@ -16,6 +16,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from epaxos.machines.interface import Piece
 from epaxos.messages import MAX_PART_BYTES
 
 PART_BYTES: Final = MAX_PART_BYTES - 1
@@ -32,7 +33,8 @@ def plain_parts(chunks: Iterable[bytes]) -> Cut:
     """Cut chunks into parts of one piece."""
     for chunk in chunks:
         for at in range(0, max(1, len(chunk)), PART_BYTES):
-            part = bytes([at + PART_BYTES >= len(chunk)]) + chunk[at : at + PART_BYTES]
+            ends = at + PART_BYTES >= len(chunk) and type(chunk) is not Piece
+            part = bytes([ends]) + chunk[at : at + PART_BYTES]
             yield len(part), part
 
 
@@ -46,7 +48,7 @@ def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
             piece = chunk[at : at + MAX_PART_BYTES - size - _PIECE.size]
             at += len(piece)
             ends = at == len(chunk)
-            part += _PIECE.pack(ends, len(piece)), piece
+            part += _PIECE.pack(ends and type(chunk) is not Piece, len(piece)), piece
             size += _PIECE.size + len(piece)
             complete = None
             if size >= full_bytes:

@@ -14,7 +14,7 @@ from random import Random
 import cbor2
 import pytest
 
-from epaxos.embedding.encoding.encoder import PyEncoder
+from epaxos.embedding.encoding.encoder import PIECE_BYTES, PyEncoder
 from epaxos.embedding.values import Codec, UnknownType, lacking
 from tests.unit.embedding.random_values import CONVERTERS, random_types, random_value, shown
 
@@ -56,6 +56,15 @@ def test_random_values_come_back_as_they_went_in_from_equal_bytes_and_digests(en
         assert tried.encode(values) == pure.encode(values)
         assert list(tried.encode_shared(values * 2)) == list(pure.encode_shared(values * 2))
         assert shown(codec.loads(tried.encode(values)[0])) == shown(values)
+
+
+@pytest.mark.parametrize("encoder", ENCODERS)
+def test_spilled_pieces_add_up_to_the_same_bytes_and_digest(encoder):
+    large = Random(1).randbytes(2 * PIECE_BYTES + 1)
+    for value in (large, large.hex(), "é" * PIECE_BYTES, bytearray(large), dict.fromkeys(range(300), large[:2000])):
+        pieces = []
+        ((rest, digest),) = encoder(CODEC.forms, TypeError).encode_shared([[value, 1]], pieces.append)
+        assert pieces and (b"".join(pieces) + rest, digest) == PyEncoder(CODEC.forms, TypeError).encode([value, 1])
 
 
 @pytest.mark.parametrize("encoder", ENCODERS)
