@@ -50,7 +50,13 @@ _ROWS: Final = (
         "epaxos/a-borrowed-decision",
         "nothing-borrowed",
         "a replica abstains until its repair ends, whose checkpoint waits for that very recovery",
-        ("protocols.epaxos.query", "if ids := self.state.unreadable():", "if ids := []:"),
+        ("protocols.epaxos.query", "(ids := sorted(self.state.unreadable))", "(ids := [])"),
+    ),
+    (
+        "epaxos/many-borrowed-decisions",
+        "borrows-one-at-a-time",
+        "each damaged record costs another attempt of the recovery, and a key waits for minutes",
+        ("protocols.epaxos.recovery.validate", "state.find_unreadable(ids)", "pass"),
     ),
     (
         "epaxos/stranded-by-a-damaged-batch",
