@@ -239,7 +239,7 @@ class Elect(BallotElection):
             if first:
                 self._report(peer, ballot, first)
         except SpoiledRecord:
-            # A vote is damaged on this disk. Leaving it out would show a gap, so the report stays incomplete (DR4).
+            # A vote is damaged on this disk. Leaving it out would show a gap, so the report stays incomplete (DR3).
             # This replica can still lead, since its own phase 1 reads no slot that it has executed. But it could send
             # that value to no acceptor, so the proposer first gets the time to win with the reports of others.
             self._shorten_timeout(self.state.election_us() // 2)

@@ -190,7 +190,7 @@ class Elect(BallotElection):
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
         """Send a page of operations. The primary asks for each page, so that a long log does not overflow the link.
 
-        Nothing is sent from a compacted or damaged operation on (DR4), since the view must not start with a gap. It
+        Nothing is sent from a compacted or damaged operation on (DR3), since the view must not start with a gap. It
         times out then, and the next replica in rotation tries.
         """
         state, log = self.state, self.state.log

@@ -38,7 +38,7 @@ class Repairs(Invariant):
             raise self.no(f"{incarnation} does not start because of the entry {key!r}, which its snapshot covers")
 
     def _is_covered(self, replica: ReplicaId, key: bytes, flaws: Flaws) -> bool:
-        """True for an entry before the newest snapshot, in the first epoch of a voter with a leader (DR9)."""
+        """True for an entry before the newest snapshot, in the first epoch of a voter with a leader."""
         disk, spec = self.record.disks()[replica], self.record.spec
         if spec is None or not spec.has_leader or self.record.newer or SUMMARY_KEY in flaws or stored_epochs(disk):
             return False
