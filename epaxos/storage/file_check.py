@@ -7,6 +7,7 @@ checked here, since a replica may start with a damaged value that it does not ne
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 from pathlib import Path
@@ -35,9 +36,11 @@ def check_file(directory: Path, *, only_reads: bool = False) -> None:
     except (VerifyError, struct.error, RecursionError, lmdb.CorruptedError, lmdb.InvalidError) as error:
         finding = str(error)
     except (OSError, lmdb.Error) as error:
-        raise StorageError(
-            f"{file} cannot be read: {error}. Check the permissions, the limits on memory, and the kernel's log"
-        ) from error
+        if getattr(error, "errno", None) != errno.EIO:
+            raise StorageError(
+                f"{file} cannot be read: {error}. Check the permissions, the limits on memory, and the kernel's log"
+            ) from error
+        finding = "the disk cannot read a page that LMDB needs (EIO)"
     if finding:
         raise StorageError(f"{directory}: the records are damaged: {DATA_FILE}: {finding}. So {LOST}")
 

@@ -219,7 +219,7 @@ async def test_damage_is_a_fault_until_a_checkpoint_has_repaired_it(world: World
     await world.stop(world.hosts[2])  # without a majority there is no repair
     assert "checksum" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
     await until(lambda: events(host, "data_damaged"))
-    assert "its data is damaged" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
+    assert "data of R1 is damaged" in (await world.run("backup", "b", "--at", "R1", "--stale")).last_words
     assert len(events(host, "data_damaged")) == 1
     assert "Keep the replica running" in (await world.run("health")).result["faults"]["R1"]
     assert "\nepaxos_data_damaged 1" in await result(world, "status", "--prometheus", "--at", "R1")
