@@ -226,6 +226,16 @@ def read_through(path: Path) -> None:
             shutil.copyfileobj(source, sink)
 
 
+def stop_reading_ahead(fd: int) -> None:
+    """Drop a file from the page cache, and read only what is asked for through this descriptor.
+
+    Linux reads ahead in units of many pages. One bad sector fails all reads of its unit, for as long as that is cached.
+    """
+    if sys.platform == "linux":
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+
+
 def close_to_rename(close: Callable[[], object]) -> None:
     """Close a file if it cannot be renamed while it is open. Elsewhere it keeps its lock."""
     if IS_WINDOWS:

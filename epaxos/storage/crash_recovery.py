@@ -7,6 +7,7 @@ recovery repeats all of it.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,11 +16,14 @@ from typing import Final
 
 import lmdb
 
+from epaxos.errors import StorageError
 from epaxos.runtime import system
+from epaxos.storage.identity import LOST
 from epaxos.storage.records import commit, frame, unframe
+from epaxos.storage.scrub import can_read
 from epaxos.storage.stages import POSITION
 from epaxos.storage.syncs import NO_SPACE, SyncFailed
-from epaxos.storage.wal import Position, Record, Records, check_not_cut, unapplied
+from epaxos.storage.wal import COPIES, PAGE_BYTES, Position, Record, Records, check_not_cut, unapplied, write_batches
 
 LOG_FILE: Final = "log"
 """The name of the WAL's file, in the same directory as the files of LMDB."""
@@ -35,17 +39,45 @@ class _Log:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._size_bytes = os.fstat(fd).st_size
+        self.lost: list[int] = []
+        """The offsets of the pages that the disk cannot read. They count as zeros, which fail a batch's checksum."""
+
+    def find_lost(self) -> None:
+        system.stop_reading_ahead(self._fd)
+        self.lost = [at for at in range(0, self._size_bytes, PAGE_BYTES) if not self._can_read(at)]
+
+    def _can_read(self, at: int) -> bool:
+        try:
+            system.pread(self._fd, PAGE_BYTES, at)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            return False
+        return True
 
     def __len__(self) -> int:
         return self._size_bytes
 
     def __getitem__(self, part: slice) -> bytes:
+        if any(part.start - PAGE_BYTES < at < part.stop for at in self.lost):
+            return bytes(part.stop - part.start)
         data = b""
         while (at := part.start + len(data)) < part.stop:  # a read stops short before a bad sector, and the next fails
             if not (more := system.pread(self._fd, part.stop - at, at)):
                 raise OSError("the write-ahead log has shrunk while it was read")
             data += more
         return data
+
+
+def _check_lost(file: Path, data: _Log, position: Position) -> None:
+    """Raise StorageError if read errors may hide both copies of a batch. The newest would pass for a torn write."""
+    data.find_lost()
+    found = [batch.sequence for batch in write_batches(data, position.incarnation_id)]
+    if len(data.lost) >= (COPIES if len(set(found)) < len(found) else 1):  # up to 0.4.0 a WAL has single copies
+        raise StorageError(
+            f"{file}: the disk cannot read {len(data.lost)} of its pages (EIO), so a write batch may be gone. If the "
+            f"error stays, {LOST}"
+        )
 
 
 @contextmanager
@@ -58,6 +90,8 @@ def _reading(path: Path, framed: bytes | None, counted: int) -> Iterator[tuple[I
     file = path / LOG_FILE
     with open(file if file.exists() else os.devnull, "rb", buffering=0) as opened:
         data = _Log(opened.fileno())
+        if len(data) and not can_read(file):
+            _check_lost(file, data, position)
         check_not_cut(file, data, position)
         yield unapplied(file, data, position)
 

@@ -3,8 +3,11 @@
 import errno
 import os
 import re
+import select
+import shutil
 import threading
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
+from unittest.mock import ANY, Mock
 
 import lmdb
 import pytest
@@ -15,7 +18,7 @@ from epaxos.storage.file_check import check_file
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS, frame
-from epaxos.storage.scrub import Unreadable
+from epaxos.storage.scrub import Unreadable, can_read
 from epaxos.storage.wal_store import WalStore
 
 ENTRIES = {b"l" + n.to_bytes(2, "big"): b"<entry %d>" % n for n in range(1, 9)}
@@ -129,6 +132,44 @@ def test_an_unreadable_value_is_a_damaged_record_until_it_is_replaced(store, tmp
         assert table.get(b"s") == value
     with closing(WalStore.open(tmp_path)) as restarted:
         assert restarted.get(b"s") == value
+
+
+def test_a_start_leaves_no_failed_read_in_the_page_cache(store, tmp_path, lose_sector, monkeypatch):
+    store.close()
+    lose_sector(3)
+    monkeypatch.setattr(os, "posix_fadvise", advise := Mock())
+    assert not can_read(tmp_path / "data.mdb")
+    advise.assert_any_call(ANY, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def test_a_start_names_the_remedy_for_an_unreadable_page_of_lmdb(store, tmp_path, monkeypatch):
+    store.close()
+    monkeypatch.setattr("epaxos.storage.file_check.verify", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    with pytest.raises(StorageError, match=r"damaged.*EIO.*members replace"):
+        check_file(tmp_path)
+
+
+@pytest.mark.parametrize("copies", [[0], [1], [0, 1]])
+def test_a_start_passes_over_one_unreadable_copy_of_the_newest_batch(tmp_path, monkeypatch, copies):
+    with closing(WalStore.open(tmp_path / "live")) as store:
+        store.write(WriteBatch(((b"t", b"<newest>"),), (), 1))
+        while store.backlog_bytes:
+            select.select([store], [], [])
+            store.acknowledge()
+        shutil.copytree(tmp_path / "live", killed := tmp_path / "killed")
+    lost = [places(killed / "log", b"<newest>")[copy] for copy in copies]
+
+    def pread(fd, size_bytes, at, real=os.pread):
+        is_log = os.path.samestat(os.fstat(fd), (killed / "log").stat())
+        if is_log and any(at // 4096 <= bad // 4096 <= (at + size_bytes - 1) // 4096 for bad in lost):
+            raise OSError(errno.EIO, "Input/output error")
+        return real(fd, size_bytes, at)
+
+    monkeypatch.setattr(os, "pread", pread)
+    monkeypatch.setattr(os, "sendfile", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    refusal = pytest.raises(StorageError, match=r"2 of its pages.*members replace") if lost[1:] else nullcontext()
+    with refusal, closing(WalStore.open(killed)) as restarted:
+        assert restarted.get(b"t") == b"<newest>"
 
 
 def test_a_value_without_its_first_page_is_never_deleted_and_stops_nothing(store, tmp_path):
