@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import mmap
 import os
 import select
@@ -248,7 +249,7 @@ def lock(fd: int, *, is_shared: bool = False) -> None:
         try:
             with _moved(fd, _LOCKED_AT):
                 msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
-        except PermissionError as error:
+        except OSError as error:
             raise BlockingIOError(errno.EAGAIN, error.strerror) from None
     else:
         fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -312,6 +313,13 @@ def reuse_address(each: socket.socket, *, is_on: bool = True) -> None:
 
 RELOAD: Final[tuple[signal.Signals, ...]] = (signal.Signals["SIGHUP"],) if hasattr(signal, "SIGHUP") else ()
 """The signals that ask for a reload. Windows has none."""
+
+
+def print_alike() -> None:
+    """Have the standard streams write what they write on Linux. A pipe of Windows would refuse most characters."""
+    for stream in (sys.stdout, sys.stderr) if IS_WINDOWS else ():
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors, newline="\n")
 
 
 def after_fork(in_child: Callable[[], object]) -> None:

@@ -62,8 +62,9 @@ class File:
             self.db = db = stack.enter_context(closing(_connect(path)))
             is_new = self._check_owner(path)
             _create(latch := Path(f"{path}-latch"))
+            _create(lock := Path(f"{path}-lock"))  # outside Linux, a lock on the latch would keep SQLite out of it
             try:
-                system.lock(stack.enter_context(latch.open("r+b", buffering=0)).fileno())
+                system.lock(stack.enter_context(lock.open("r+b", buffering=0)).fileno())
             except BlockingIOError:
                 raise ConfigError(f"{path} is in use by another replica: give each its own file") from None
             os.truncate(latch, 0)  # it is never synced, so a power cut may have damaged it
