@@ -276,8 +276,8 @@ cdef class Writer:
             self.flush()
         if type(value) is str:
             if not PyUnicode_IS_ASCII(value):  # the next call would leave a copy in the string, for as long as it lives
-                value = (<str>value).encode()
-                return self.write_string(TEXT, PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value))
+                text = (<str>value).encode()  # to assign `value` would add a reference to every value
+                return self.write_string(TEXT, PyBytes_AS_STRING(text), PyBytes_GET_SIZE(text))
             data = PyUnicode_AsUTF8AndSize(value, &size)
             return self.write_string(TEXT, data, size)
         if type(value) is bytes:

@@ -19,6 +19,7 @@ SIZE_BYTES = 12_000_000
 SHAPES = {
     "dict": lambda: {"rows": {n: bytes(2000) for n in range(SIZE_BYTES // 2000)}},
     "records": lambda: {"rows": [Row("é" * 2000 + str(n)) for n in range(SIZE_BYTES // 4000)]},
+    "small lists": lambda: {"rows": [[bytes(200)] for _ in range(SIZE_BYTES // 200)]},
     "attributes": lambda: {f"a{n}": bytes(100_000) for n in range(SIZE_BYTES // 100_000)},
     "scalars": lambda: {"a": bytes(SIZE_BYTES // 3), "b": "x" * (SIZE_BYTES // 3), "c": bytearray(SIZE_BYTES // 3)},
 }
@@ -48,8 +49,8 @@ def small_blocks(monkeypatch):
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_it_takes_a_fraction_of_the_state_in_memory(tmp_path, shape):
-    if shape == "scalars" and Encoder is PyEncoder:
-        pytest.skip("the pure encoder copies each scalar")
+    if shape in ("scalars", "small lists") and Encoder is PyEncoder:
+        pytest.skip("the pure encoder copies each scalar, and remembers each container")
     machine = hosted(tmp_path, SHAPES[shape]())
     tracemalloc.start()
     try:
