@@ -77,11 +77,19 @@ cdef extern from "Python.h":
     object PyMemoryView_FromMemory(char *data, Py_ssize_t size, int flags)
     const int PyBUF_READ
 
+cdef extern from *:
+    """
+    static PyObject *epaxos_by_zlib(PyObject *view, uint32_t value) {
+        static PyObject *zlib; /* an import costs more than the checksum of a frame */
+        if (!zlib && !(zlib = PyImport_ImportModule("zlib"))) return NULL;
+        return PyObject_CallMethod(zlib, "crc32", "OI", view, (unsigned int)value);
+    }
+    """
+    object by_zlib "epaxos_by_zlib"(object view, uint32_t value)
+
 
 cdef inline uint32_t crc32_of(const void *data, size_t size, uint32_t value) except? 0:
     """Continue the checksum `value` over these bytes."""
     if can_fold():
         return folded(data, size, value)
-    import zlib
-
-    return zlib.crc32(PyMemoryView_FromMemory(<char *>data, size, PyBUF_READ), value)
+    return by_zlib(PyMemoryView_FromMemory(<char *>data, size, PyBUF_READ), value)

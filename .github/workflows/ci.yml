@@ -77,3 +77,57 @@ jobs:
           name: dist
           path: dist/
           if-no-files-found: error
+
+  # The three jobs below have not run yet. docs/reference/platforms.md says so, until they have.
+  laptop:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install . pytest
+      - name: Test the installed package, not the checkout
+        working-directory: tests/platforms
+        run: python -m pytest --noconftest -o pythonpath= laptop.py
+
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make compiled test
+
+  wheels:
+    if: github.event_name != 'pull_request'
+    strategy:
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: pipx run --spec 'cibuildwheel>=3.1,<4' cibuildwheel --output-dir wheelhouse
+      - name: Build the wheel for all other platforms
+        if: matrix.os == 'ubuntu-24.04'
+        run: EPAXOS_PURE=1 pipx run build --wheel --outdir wheelhouse
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheels-${{ matrix.os }}
+          path: wheelhouse/
+          if-no-files-found: error
