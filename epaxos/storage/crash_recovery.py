@@ -3,6 +3,10 @@
 `incarnations.py`, `correction.py` and `lmdb.py` call `recover` before they write to the table. The records move in
 several transactions, since they may not fit the memory. Only the last one has the new WAL position, so a crash during
 recovery repeats all of it.
+
+That last transaction takes every batch that is not known to be durable. Say that a sync of the WAL fails, and the
+replica is killed. The next start still reads the batch, from pages that no later sync writes. If it committed half of
+that batch before a power cut, the table would keep that half for good.
 """
 
 from __future__ import annotations
@@ -22,8 +26,7 @@ from epaxos.storage.identity import LOST
 from epaxos.storage.records import commit, frame, unframe
 from epaxos.storage.scrub import can_read
 from epaxos.storage.stages import POSITION
-from epaxos.storage.syncs import NO_SPACE, SyncFailed
-from epaxos.storage.wal import COPIES, PAGE_BYTES, Position, Record, Records, check_not_cut, unapplied, write_batches
+from epaxos.storage.wal import COPIES, PAGE_BYTES, Position, Records, Unapplied, check_not_cut, unapplied, write_batches
 
 LOG_FILE: Final = "log"
 """The name of the WAL's file, in the same directory as the files of LMDB."""
@@ -81,11 +84,11 @@ def _check_lost(file: Path, data: _Log, position: Position) -> None:
 
 
 @contextmanager
-def _reading(path: Path, framed: bytes | None, counted: int) -> Iterator[tuple[Iterator[Record], int]]:
+def _reading(path: Path, framed: bytes | None, counted: int) -> Iterator[Unapplied]:
     """Give a block what `missing` returns, with the records still in the file."""
     position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
     if not position.incarnation_id:
-        yield iter(()), position.applied
+        yield Unapplied(iter(()), iter(()), position.applied)
         return
     file = path / LOG_FILE
     with open(file if file.exists() else os.devnull, "rb", buffering=0) as opened:
@@ -102,8 +105,8 @@ def missing(path: Path, framed: bytes | None, counted: int) -> tuple[Records, in
     `framed` is the record `POSITION` as the table stores it. A table without that record has no WAL, and its sequence
     numbers begin at `counted`, the number of LMDB transactions. Raises StorageError if the WAL is damaged.
     """
-    with _reading(path, framed, counted) as (records, newest):
-        return dict(records), newest
+    with _reading(path, framed, counted) as lacking:
+        return lacking.records(), lacking.newest
 
 
 def recover(path: Path, env: lmdb.Environment) -> int:
@@ -115,33 +118,18 @@ def recover(path: Path, env: lmdb.Environment) -> int:
         framed = transaction.get(POSITION)
     group: Records = {}
     size_bytes = 0
-    with _reading(path, framed, env.info()["last_txnid"]) as (records, newest):
-        for key, value in records:
-            if size_bytes >= GROUP_BYTES:
-                _sync(path / LOG_FILE)
-                commit_all(env, group)
-                group, size_bytes = {}, 0
+    with _reading(path, framed, env.info()["last_txnid"]) as (vouched, tail, newest):
+        for key, value in vouched:
             group[key] = value
             size_bytes += _RECORD_BYTES + len(key) + len(value or b"")
+            if size_bytes >= GROUP_BYTES:
+                commit_all(env, group)
+                group, size_bytes = {}, 0
+        group.update(tail)
     sealed = Position(0, newest).encode()
     if framed not in (None, frame(POSITION, sealed)):
         commit_all(env, {**group, POSITION: sealed})
     return newest
-
-
-def _sync(file: Path) -> None:
-    """Make the WAL durable. Raises OSError and SyncFailed.
-
-    After a kill, its last batches may be in the page cache alone. If a power cut took one of them between two
-    transactions of the recovery, the table would keep half of it for good.
-    """
-    with open(system.open_to_sync(file), "rb") as log:
-        try:
-            system.sync(log.fileno(), only_data=True)
-        except OSError as error:
-            if error.errno in NO_SPACE:
-                raise
-            raise SyncFailed(f"{file}: cannot be synced: {error}") from error
 
 
 def commit_all(env: lmdb.Environment, records: Records) -> None:

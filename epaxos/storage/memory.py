@@ -171,9 +171,9 @@ class MemoryDisk(Store):
 
     def _recover(self) -> None:
         """Apply the WAL to the table, and begin a new incarnation."""
-        missing, newest = unapplied("the log", self._log, Position.decode(self._table[POSITION]), PAGE_BYTES)
-        self._put(dict(missing))
-        self._begin(newest)
+        lacking = unapplied("the log", self._log, Position.decode(self._table[POSITION]), PAGE_BYTES)
+        self._put(lacking.records())
+        self._begin(lacking.newest)
 
     def _tear(self, placed: Placed, number: int) -> None:
         """Write a part of a lost write batch to the WAL: of each copy nothing, its beginning, its end, or all.

@@ -36,6 +36,7 @@ import copy
 import struct
 from collections import deque
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.accel import choose, quick
@@ -255,10 +256,23 @@ class Found(NamedTuple):
             yield key, None if value_bytes == _DELETED else bytes(data[value_at:at])
 
 
-def unapplied(
-    path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES
-) -> tuple[Iterator[Record], int]:
-    """Return the records that the WAL `data` has and the table lacks, oldest first, and the newest sequence number.
+class Unapplied(NamedTuple):
+    """The records that a WAL has and its table lacks, oldest first. They are read as they are asked for."""
+
+    vouched: Iterator[Record]
+    """Those of the write batches that a later one shows to be durable."""
+    tail: Iterator[Record]
+    """The rest. After a kill they may be in the page cache alone."""
+    newest: int
+    """The sequence number of the newest write batch."""
+
+    def records(self) -> Records:
+        """Read all records into memory."""
+        return dict(chain(self.vouched, self.tail))
+
+
+def unapplied(path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES) -> Unapplied:
+    """Return what the WAL `data` has and the table lacks.
 
     Raises StorageError if this WAL does not belong to the table, or lacks a write batch that was durable. `path` only
     names the WAL in that error.
@@ -277,8 +291,13 @@ def unapplied(
             f"{path}: write batch {newest + 1} was on this disk and is damaged, or gone. Acknowledged writes may be "
             f"lost with it, so {LOST}. Do not copy another replica's directory over it"
         )
-    lacking = (found[sequence] for sequence in range(position.applied + 1, newest + 1))
-    return (record for batch in lacking for record in batch.records(data)), newest
+    vouched = max(position.applied, *(batch.synced for batch in found.values()))
+
+    def records(after: int, last: int) -> Iterator[Record]:
+        for sequence in range(after + 1, last + 1):
+            yield from found[sequence].records(data)
+
+    return Unapplied(records(position.applied, vouched), records(vouched, newest), newest)
 
 
 def check_not_cut(path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES) -> None:

@@ -166,9 +166,6 @@ class Disk:
         parent = self._find(path.parent)
         return bytes(parent.cached[path.name].cached) if parent and path.name in parent.cached else None
 
-    def is_synced(self, path: Path) -> bool:
-        return not self._find(path).dirty
-
     def replace(self, path: Path, data: bytes | None) -> None:
         """Change or remove a file while no process runs. The change is durable at once."""
         parent = self._find(path.parent)

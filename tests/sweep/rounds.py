@@ -244,7 +244,9 @@ class Life:
 
     def _commit_recovered(self, env, records) -> None:
         """Only the last transaction of a recovery ends with a whole batch. The rest must outlast a power cut."""
-        assert POSITION in records or self.disk.is_synced(self._log), "a power cut could leave half a batch"
+        if POSITION not in records and NEWEST in records:
+            durable = [state.get(NEWEST) for state in self.model.states[: self.model.durable + 1]]
+            assert records[NEWEST] in durable, "a power cut could leave half a batch"
         commit_all(env, records)
 
     def _meet(self) -> None:

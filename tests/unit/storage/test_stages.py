@@ -134,7 +134,7 @@ def test_old_write_batches_behind_the_tail_are_never_taken_for_new_ones() -> Non
     data = bytearray(16 * PAGE)
     written(Wal(3, len(data), page_bytes=PAGE), data, *range(1, 9))
     written(Wal(4, len(data), page_bytes=PAGE), data, *range(1, 4))
-    assert unapplied("log", data, Position(4, 0), PAGE)[1] == 3
+    assert unapplied("log", data, Position(4, 0), PAGE).newest == 3
     assert {each.sequence for each in write_batches(data, 3, PAGE)} == {4, 5, 6, 7, 8}
 
 
@@ -148,12 +148,9 @@ def test_a_log_torn_at_any_byte_keeps_the_whole_write_batches_before_it(behind: 
         torn = whole[:cut] + behind * (len(whole) - cut)
         expected = sum(whole[:end] == torn[:end] for end in ends)
         if expected:
-            records, newest = unapplied("log", torn, Position(3, 1), PAGE)
-            assert newest == expected
-            assert (
-                dict(records) == {b"gone": None} | {b"k%d" % n: bytes(PAGE) for n in range(2, newest + 1)}
-                or newest == 1
-            )
+            lacking = unapplied("log", torn, Position(3, 1), PAGE)
+            records = {b"gone": None} | {b"k%d" % n: bytes(PAGE) for n in range(2, expected + 1)}
+            assert lacking.newest == expected and (lacking.records() == records or expected == 1)
         else:
             with pytest.raises(StorageError, match="not the write-ahead log"):
                 unapplied("log", torn, Position(3, 1), PAGE)
@@ -163,7 +160,7 @@ def test_a_durable_write_batch_without_an_intact_copy_is_missed() -> None:
     log, data = Wal(3, 16 * PAGE, page_bytes=PAGE), bytearray(16 * PAGE)
     _, second = written(log, data, 1, 2)
     written(log, data, 3, synced=2)
-    assert unapplied("log", data, Position(3, 1), PAGE)[1] == 3
+    assert unapplied("log", data, Position(3, 1), PAGE).newest == 3
     data[second.offset + PAGE] ^= 1
     for bit in range(8 * PAGE):
         data[second.offset + bit // 8] ^= 1 << bit % 8
@@ -171,7 +168,7 @@ def test_a_durable_write_batch_without_an_intact_copy_is_missed() -> None:
             StorageError, match=r"write batch 2 was on this disk and is damaged.* move the directory aside"
         ):
             unapplied("log", data, Position(3, 1), PAGE)
-        assert unapplied("log", data, Position(3, 2), PAGE)[1] == 3, "the table has it"
+        assert unapplied("log", data, Position(3, 2), PAGE).newest == 3, "the table has it"
         data[second.offset + bit // 8] ^= 1 << bit % 8
 
 

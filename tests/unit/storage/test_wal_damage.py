@@ -42,9 +42,9 @@ class Crashed:
         table = dict(self.table)
         position = Position.decode(table.pop(POSITION) or b"")
         wal.check_not_cut("log", data, position, PAGE)
-        records, newest = wal.unapplied("log", data, position, PAGE)
-        assert newest >= self.durable
-        assert table | dict(records) == self.states[newest]
+        lacking = wal.unapplied("log", data, position, PAGE)
+        assert lacking.newest >= self.durable
+        assert table | lacking.records() == self.states[lacking.newest]
 
 
 def crashed(rng: random.Random) -> Crashed:
