@@ -37,7 +37,7 @@ def test_without_it_nothing_executes_while_the_load_lasts(result: HotkeyResult) 
     control = result.control
     assert control.while_loaded < 0.05 * control.asked, "the chain never ends, so what is in it never runs"
     assert control.answered == control.asked, "safety is untouched, and the end of the load ends the chain"
-    assert control.largest_group > 500
+    assert control.largest_group > 20 * result.group_bound, "an SCC counts batches, and commands share them"
 
 
 def test_the_command_line_says_the_same(result: HotkeyResult) -> None:
