@@ -91,7 +91,8 @@ def test_a_client_under_wine_uses_a_replica_on_linux(windows, tmp_path):
     with ExitStack() as stack:
         start(stack, tmp_path, sys.executable, "-m", "epaxos", "replica", "CA", "--data", "CA")
         assert "CA" in windows("-m", "epaxos", "status", "--wait", "300", at=tmp_path)
-        windows("-c", "import epaxos, sys; epaxos.SyncClient('cluster.toml').set('from', sys.platform)", at=tmp_path)
+        program = "import epaxos, sys\nwith epaxos.SyncClient('cluster.toml') as kv: kv.set('from', sys.platform)"
+        windows("-c", program, at=tmp_path)
         with epaxos.SyncClient(config) as store:
             assert store.get("from") == b"win32"
 
