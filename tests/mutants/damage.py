@@ -33,11 +33,12 @@ _ROWS: Final = (
         "a validation leaves out a competitor whose record is damaged",
         (
             "protocols.epaxos.recovery.validate",
-            "            other = state.get(InstanceId(EPOCH, slot, lane))\n",
+            "            yield InstanceId(EPOCH, slot, lane)\n",
             "            try:\n"
-            "                other = state.get(InstanceId(EPOCH, slot, lane))\n"
+            "                state.get(InstanceId(EPOCH, slot, lane))\n"
             "            except SpoiledRecord:\n"
-            "                continue\n",
+            "                continue\n"
+            "            yield InstanceId(EPOCH, slot, lane)\n",
         ),
     ),
     (
