@@ -32,6 +32,7 @@ IN_A_LAB: Final = "epaxos topology (up|exec|status|measure|set|partition|heal|do
 WITH_A_DIRECTORY: Final = "epaxos (replica|inspect)"
 ENDLESS: Final = {
     "epaxos replica": b"listening",
+    "epaxos run ": b"serving",
     "epaxos watch": b"all keys",
     "epaxos status.* --watch": b"executed",
     "redis-server": b"Ready to accept",
@@ -122,6 +123,8 @@ def test_an_example_succeeds(example: str, files: Path, tmp_path: Path) -> None:
     shutil.copytree(files, tmp_path, symlinks=True, dirs_exist_ok=True)
     for name in re.findall(r"[\w-]+\.json", example):
         shutil.copy(files / "result", tmp_path / name)
+    if example.startswith("epaxos run "):
+        configure(tmp_path)  # the ports of the running cluster are taken
     if re.match(r"epaxos certs (?!new( |$))", example):
         Authority(Config.load(tmp_path / "cluster.toml", ["tls.dir=certs"])).create(days=1)
     port = Config.load(files / "cluster.toml").replica("CA").client.port
