@@ -31,9 +31,10 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def write_config(*names):
-    first = free_ports(2 * len(names))[0]
-    Path("cluster.toml").write_text(config_new.text(names, cluster="shop", peers=first, clients=first + len(names)))
+def write_config(*names, has_http=False):
+    peers, clients, http = free_ports(3 * len(names))[:: len(names)]
+    http = http if has_http else None
+    Path("cluster.toml").write_text(config_new.text(names, cluster="shop", peers=peers, clients=clients, http=http))
 
 
 def run(*words, code=0):
@@ -59,7 +60,7 @@ def test_the_fixture(serve_object):  # noqa: F811
 
 def test_the_first_page_embeds_a_log():
     Path("counters.py").write_text(re.search(r"```python\n(.*?)```", README, re.DOTALL)[1])
-    write_config("CA", "VA", "IR")
+    write_config("CA", "VA", "IR", has_http=True)
     with ExitStack() as stack:
         processes = [stack.enter_context(started(sys.executable, "counters.py", site)) for site in ("CA", "VA", "IR")]
         lines = {each.stdout.readline().strip() for each in processes for _ in range(4)}

@@ -62,5 +62,6 @@ for name in ("open", "stat", "listdir", "scandir"):
 fcntl.F_FULLFSYNC, fcntl.fcntl, os.sendfile = 51, control, sendfile
 multiprocessing.set_start_method("spawn")
 tempfile._O_TMPFILE_WORKS = False
+sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)  # for `urllib`
 sys.platform, platform.system = "darwin", lambda: "Darwin"
 os.environ["EPAXOS_PURE"] = "1"
