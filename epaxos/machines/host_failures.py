@@ -6,6 +6,7 @@ acknowledged. But a mistake in an argument must be a result, or one call could s
 
 from __future__ import annotations
 
+import dis
 import encodings.aliases
 import errno
 import functools
@@ -25,7 +26,7 @@ STACK_MIN: Final = 500
 _OF_ARGUMENTS: Final = frozenset({errno.EOVERFLOW, errno.EINVAL, errno.EDOM, errno.ERANGE, errno.EILSEQ})
 """The numbers by which the C library refuses a value, as for a timestamp beyond all years."""
 ZONES_MIN: Final = 300
-"""A host with fewer time zones lacks some: every release of their database has more."""
+"""A host with fewer time zones lacks even `tzdata`, which this package requires so that slim images have them all."""
 _NO_ZONE: Final = "No time zone found with key "
 _NO_CODEC: Final = "unknown encoding: "
 _RAISE: Final = opcode.opmap["RAISE_VARARGS"]
@@ -45,7 +46,7 @@ def is_host_failure(error: BaseException, zones_of_peers: Callable[[], Container
     A `raise PermissionError` of the program is no failure: every replica reaches that statement. Nor is endless
     recursion, which overflows the stack of every host.
     """
-    if any(_is_lack(each, zones_of_peers) for each in _with_causes(error)):
+    if any(_is_lack(each, error, zones_of_peers) for each in _with_causes(error)):
         return True
     if not isinstance(error, HOST_ERRORS):
         return False
@@ -66,8 +67,8 @@ def _with_causes(error: BaseException) -> Iterator[BaseException]:
                 seen.add(id(other))
 
 
-def _is_lack(error: BaseException, zones_of_peers: Callable[[], Container[str]]) -> bool:
-    """True if this host lacks a time zone, a locale, a codec or a variable of the environment."""
+def _is_lack(error: BaseException, last: BaseException, zones_of_peers: Callable[[], Container[str]]) -> bool:
+    """True if this host lacks a time zone, a locale, a codec or a variable. `last` has left the method."""
     text = error.args[0] if error.args else None
     if type(text) is not str or error.__traceback__ is None or _is_raised_by_program(error):
         return False
@@ -77,7 +78,34 @@ def _is_lack(error: BaseException, zones_of_peers: Callable[[], Container[str]])
     if type(error) is LookupError and text.startswith(_NO_CODEC):
         return _lacks_codec(text.removeprefix(_NO_CODEC))
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
-    return type(error) is locale.Error or (type(error) is KeyError and frame.f_globals.get("__name__") == "os")
+    if type(error) is locale.Error:
+        return any(_is_named_by_program(frame.f_locals.get("locale"), each) for each in (error, last))
+    is_variable = type(error) is KeyError and frame.f_globals.get("__name__") == "os"
+    return is_variable and error is last and _is_named_by_program(text, error)  # one that is caught may be optional
+
+
+def _is_named_by_program(name: object, error: BaseException) -> bool:
+    """True if a call that has led to the error spells this name out, or takes it from a global variable.
+
+    No list tells which locales and variables other hosts have. So any other name may be the mistake of a caller.
+    """
+    level = error.__traceback__
+    while level is not None:
+        frame, steps = level.tb_frame, list(dis.get_instructions(level.tb_frame.f_code))
+        begin, end = _span([each for each in steps if each.offset <= level.tb_lasti][-1])
+        for step in steps:
+            if step.opname in ("LOAD_CONST", "LOAD_GLOBAL") and begin <= _span(step)[0] <= end:
+                value = step.argval if step.opname == "LOAD_CONST" else frame.f_globals.get(step.argval)
+                if type(value) is str and value == name:
+                    return True
+        level = level.tb_next
+    return False
+
+
+def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return where the source of an instruction begins and ends."""
+    line, last_line, column, last_column = (each or 0 for each in step.positions or dis.Positions())
+    return (line, column), (last_line, last_column)
 
 
 def _lacks_codec(name: str) -> bool:

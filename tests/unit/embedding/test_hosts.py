@@ -10,6 +10,7 @@ import time
 import zoneinfo
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from math import exp as grow
 
 import pytest
@@ -21,6 +22,7 @@ from epaxos.machines.host_failures import is_host_failure
 from epaxos.peers.hosts import Trait
 
 DUBLIN = zoneinfo.ZoneInfo("Europe/Dublin")
+NOWHERE = "xx_YY"
 
 
 def fails_the_host(function, *more):
@@ -54,6 +56,41 @@ def test_a_missing_locale_file_or_variable_fails_the_host():
     assert fails_the_host(lambda: os.environ["NO SUCH VARIABLE"])
     assert not fails_the_host(raised_by_the_program)
     assert not fails_the_host(lambda: {}["No such key"])
+
+
+def test_a_locale_or_variable_that_a_caller_names_is_a_result():
+    def use(name):
+        try:
+            locale.setlocale(locale.LC_TIME, name)
+        except locale.Error:
+            raise ValueError("no such locale") from None
+
+    def look_up(name):
+        return "xx_YY", os.environ[name]
+
+    def optional():
+        try:
+            return os.environ["NO SUCH VARIABLE"]
+        except KeyError:
+            raise PermissionError("that is turned off") from None
+
+    assert not fails_the_host(optional)
+    for function in (use, look_up):
+        assert not fails_the_host(partial(function, "xx_YY"))
+        assert fails_the_host(lambda f=function: f("xx_YY"))
+        assert fails_the_host(lambda f=function: f(NOWHERE))
+
+
+def test_a_host_without_zone_files_has_the_zones_and_no_name_fails_it():
+    names = ("Europe/Dubln", "Europe", "Europe/Dublin/x", "__init__.py", "__init__/x", "x" * 300, "a/" * 600 + "b", "")
+    zoneinfo.reset_tzpath([])
+    host_failures.zone_names.cache_clear()
+    try:
+        assert zoneinfo.ZoneInfo.no_cache("Europe/Dublin")
+        assert not [name for name in names if fails_the_host(partial(zoneinfo.ZoneInfo, name))]
+    finally:
+        zoneinfo.reset_tzpath()
+        host_failures.zone_names.cache_clear()
 
 
 def test_a_missing_codec_fails_the_host_and_no_name_does_on_a_whole_one(monkeypatch):
