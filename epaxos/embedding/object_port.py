@@ -83,6 +83,11 @@ class ServedMachine(DescribedMachine):
     port: ObjectPort | None = None
     """Set by `open_replica` if the replica takes clients. `admin_port.py` finds it here."""
 
+    @property
+    @abc.abstractmethod
+    def has_used_libm(self) -> bool:
+        """True once a write has used `Trait.LIBM`. No search of the class could tell that of a statement."""
+
     @classmethod
     @abc.abstractmethod
     def serving(cls, replica: Replica, port: ObjectPort | None) -> AbstractAsyncContextManager[object]:

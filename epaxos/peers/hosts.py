@@ -54,7 +54,7 @@ class PeerHosts:
         """`used` are the traits that the machine may use. The key-value store has None, and reports nothing."""
         self._roster = roster
         self._log = log
-        self._used = used or ()
+        self._used = set(used or ())
         traits = () if used is None else (each for each in Trait if each is not Trait.ZONES or each in used)
         self._own = {trait: f"{trait.name}={checksum(trait):08x}" for trait in traits}
         self.defects: list[str] = []
@@ -69,8 +69,9 @@ class PeerHosts:
             if any(theirs != own and theirs.startswith(f"{trait.name}=") for theirs in peer.report.host)
         ]
 
-    def look(self) -> None:
-        """React to a new report or epoch."""
+    def look(self, *used: Trait) -> None:
+        """React to a new report or epoch, or to traits that the machine has turned out to use."""
+        self._used.update(used)
         advice = "which the machine may use, so the states may come apart: make the hosts alike, or do without it"
         before, self.defects = (
             self.defects,

@@ -12,6 +12,7 @@ import cbor2
 
 from epaxos.embedding.object_port import SQL, ObjectPort, ServedMachine
 from epaxos.errors import Refused, Rejected
+from epaxos.peers.hosts import Trait
 from epaxos.replica import Replica
 from epaxos.runtime.clock import next_tick, wall_us
 from epaxos.runtime.nursery import bare_nursery
@@ -139,3 +140,5 @@ def _look(replica: Replica) -> None:
         if text not in machine.defects:
             replica.events.event("code_differs", text)
     machine.defects = found
+    if machine.has_used_libm:
+        replica.dispatcher.driver.hosts.look(Trait.LIBM)

@@ -83,6 +83,11 @@ class SqliteMachine(DurableStateMachine, ServedMachine):
         """As `DescribedMachine.timed_reads`."""
         return self._timed_reads
 
+    @property
+    def has_used_libm(self) -> bool:
+        """As `ServedMachine.has_used_libm`."""
+        return "_statements" in vars(self) and self._statements.has_used_libm
+
     # -- the file, which is opened at its first use
 
     @cached_property

@@ -52,6 +52,7 @@ _RESULTS: Final = {
     *(sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_RANGE, sqlite3.SQLITE_AUTH),
 }
 """The errors that every replica has alike."""
+_OF_LIBM: Final = re.compile(r"exp|ln|log(2|10)?|pow(er)?|a?(sin|cos|tan)h?|atan2", re.IGNORECASE)
 _IN_A_FUNCTION: Final = "user-defined function raised exception"
 _DENIED_FUNCTION: Final = "not authorized to use function"
 _LACKING: Final = re.compile(r"no such (function|module): (\w+)")
@@ -81,6 +82,8 @@ class Statements:
         """The error that ends the command, even if `run` catches it."""
         self.full: Full | None = None
         """The error with which this command has ended before. It runs again only to find the cause."""
+        self.has_used_libm = False
+        """True once a write has named a function that hosts may round differently."""
         self._head = Head(QUERY, 0, b"", 0, 0)
         self._statement = self._result_bytes = 0
         self._has_defined = self._is_rebuilding = False
@@ -336,6 +339,8 @@ class Statements:
             self._written.add(first)
         elif action in (sqlite3.SQLITE_DROP_TABLE, sqlite3.SQLITE_ALTER_TABLE):
             self._table = second or first
+        elif action == sqlite3.SQLITE_FUNCTION and self._head.kind == WRITE and _OF_LIBM.fullmatch(second):
+            self.has_used_libm = True
         is_page = first == "sqlite_master" and second == "rootpage" and self._word not in _DEFINING
         return sqlite3.SQLITE_IGNORE if is_page and action == sqlite3.SQLITE_READ else sqlite3.SQLITE_OK
 

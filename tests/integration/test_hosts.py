@@ -3,10 +3,12 @@
 from functools import partial
 
 import pytest
+import trio
 
 import epaxos
 from epaxos.embedding.machine import ObjectMachine
 from epaxos.peers import hosts
+from epaxos.sqlite.caller import LOOK_S
 from tests.support.cluster import History, running, until
 
 pytestmark = pytest.mark.trio
@@ -29,13 +31,25 @@ def another_libm_at_ir(monkeypatch):
     monkeypatch.setattr(hosts, "checksum", lambda trait: next(numbers) if trait is hosts.Trait.LIBM else real(trait))
 
 
-@pytest.mark.parametrize("machine", [Powers, partial(ObjectMachine, Ranking), epaxos.SqliteMachine])
+@pytest.mark.parametrize("machine", [Powers, partial(ObjectMachine, Ranking)])
 async def test_replicas_warn_of_a_trait_that_they_may_use(autojump_clock, make_config, another_libm_at_ir, machine):
     async with running(make_config(3), machine) as cluster:
         await until(lambda: len(cluster.events("IR", "code_differs")) == 2)
         (defect,) = cluster.replicas["CA"].status()["code_defects"]
         assert defect.startswith("the host of IR differs from this one in `**` and `math`")
         assert [each["text"] for each in cluster.events("CA", "code_differs")] == [defect]
+
+
+async def test_sqlite_warns_of_libm_once_a_write_uses_it(autojump_clock, make_config, another_libm_at_ir):
+    async with running(make_config(3), epaxos.SqliteMachine) as cluster:
+        db = epaxos.sql(cluster.replicas["CA"])
+        await db.execute("CREATE TABLE t AS SELECT sqrt(2) AS x")
+        await db.query("SELECT exp(x) FROM t")
+        await trio.sleep(3 * LOOK_S)
+        assert not any(each.status()["code_defects"] for each in cluster.replicas.values())
+        await db.execute("UPDATE t SET x = EXP(x)")
+        await until(lambda: all(each.status()["code_defects"] for each in cluster.replicas.values()))
+        assert "`math`" in cluster.events("IR", "code_differs")[0]["text"]
 
 
 async def test_a_divergence_names_the_hosts_first(autojump_clock, make_config, another_libm_at_ir):
