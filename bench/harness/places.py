@@ -28,7 +28,7 @@ def chosen(backend: str) -> str:
     if backend != "auto":
         return choose(backend)
     try:
-        return choose(backend) if system.IS_LINUX and system.is_root() else "none"
+        return choose(backend) if system.IS_LINUX else "none"
     except LabError:
         return "none"
 

@@ -15,6 +15,7 @@ from epaxos.terminal.console import run_line
 from epaxos.topology import Matrix, builtin_names, load
 from epaxos.topology.__main__ import topology
 from epaxos.topology.files import parse
+from epaxos.topology.lab import LabError, lab as labs
 from epaxos.topology.lab.lab import Lab
 from epaxos.topology.options import choose
 
@@ -187,6 +188,24 @@ def test_what_goes_wrong_is_told_as_by_the_other_command_lines(
     monkeypatch.setattr("epaxos.topology.lab.lab.find", find)
     assert topology_("status") == 1
     assert capsys.readouterr().err == "epaxos: [Errno 2] No such file or directory: 'ip'\n"
+
+
+@pytest.mark.parametrize(
+    ("lacks", "advice"),
+    [
+        ({"netem"}, "netem is not available on this machine: use `--backend tun`"),
+        ({"netem", "tun"}, "neither netem nor TUN .* --emulate"),
+        ({"netem", "root"}, "needs root.* --emulate"),
+        ({"netem", "ip"}, "needs ip on the PATH: install iproute2"),
+    ],
+)
+def test_a_machine_without_netem_is_told_the_cause_and_a_way_on(lacks, advice, monkeypatch) -> None:
+    monkeypatch.setattr(labs.system, "is_root", lambda: "root" not in lacks)
+    monkeypatch.setattr(labs.shutil, "which", lambda tool: None if tool in lacks else tool)
+    monkeypatch.setattr(labs.netem, "available", lambda: "netem" not in lacks)
+    monkeypatch.setattr(labs.tun, "available", lambda: "tun" not in lacks)
+    with pytest.raises(LabError, match=advice):
+        labs.choose("netem")
 
 
 def test_spaces_around_sites_do_not_matter() -> None:
