@@ -115,7 +115,7 @@ async def test_exit_codes_tell_what_is_known(cluster: LocalCluster, tmp_path: Pa
     assert unknown.err == "epaxos: no reply within 0.5 s\n"
     unreachable = await epaxos(tmp_path, "get", "greeting", "--at", "IR")
     assert unreachable.code == 1
-    assert "no replica can be reached" in unreachable.err
+    assert unreachable.err.startswith("epaxos: closed: IR cannot be reached (")
 
 
 async def test_status_has_a_row_for_each_replica(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -149,7 +149,8 @@ async def test_one_replica_gives_its_figures_to_prometheus(cluster: LocalCluster
 
 
 async def test_status_fails_when_nobody_answers(tmp_path: Path, file: Path) -> None:
-    assert (await epaxos(tmp_path, "status")).code == 1
+    shown = await epaxos(tmp_path, "status")
+    assert shown.code == 1 and "`admin=True`" in shown.err
     waited = await epaxos(tmp_path, "status", "--wait", "0")
     assert waited.code == 1
     assert waited.err.splitlines() == [f"epaxos: after 0 s: {name} does not answer" for name in NAMES]

@@ -139,6 +139,8 @@ async def test_status_and_log_name_a_late_member(autojump_clock: MockClock, make
         status = cluster.replicas[other].status()
         assert status["detail"]["late"] == [NAMES.index(late)]
         assert [line.partition(",")[0] for line in troubles(status, [status])] == [f"its hot keys avoid {late}"]
+        unlinked = status | {"peers": status["peers"] | {late: {"up": False}}}
+        assert not [*troubles(unlinked, [unlinked, {"name": late, "error": "no answer"}])]
         assert [event["text"].partition(":")[0] for event in cluster.events(other, "peer_late")] == [late]
         set_syncs(cluster, [late], 1_000)
         await write(cluster, well, 5)
