@@ -49,8 +49,8 @@ def small_blocks(monkeypatch):
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_it_takes_a_fraction_of_the_state_in_memory(tmp_path, shape):
-    if shape in ("scalars", "small lists") and Encoder is PyEncoder:
-        pytest.skip("the pure encoder copies each scalar, and remembers each container")
+    # The pure encoder copies each scalar, and remembers each container.
+    share = 1.25 if shape in ("scalars", "small lists") and Encoder is PyEncoder else 0.25
     machine = hosted(tmp_path, SHAPES[shape]())
     tracemalloc.start()
     try:
@@ -58,7 +58,7 @@ def test_it_takes_a_fraction_of_the_state_in_memory(tmp_path, shape):
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < SIZE_BYTES // 4 < SIZE_BYTES < size_bytes
+    assert peak_bytes < share * SIZE_BYTES and size_bytes > SIZE_BYTES
 
 
 @pytest.mark.parametrize("cut", [plain_parts, lambda chunks: packed_parts(chunks, MAX_PART_BYTES)])
