@@ -121,6 +121,8 @@ class Sentinels(SentinelCluster):
             self.spec = replace(spec, directory=folder, program=program)
         await super().launch(name, *options)
         self.spec = spec
+        if name == self.old:  # a majority that met without it would found the cluster at the newest version
+            await self.serves(spec.names[0], name)
 
     async def serves(self, *names: str) -> None:
         """Wait until these replicas, or all, are ready."""
