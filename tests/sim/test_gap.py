@@ -17,10 +17,10 @@ COST = Cost(turn_us=200, message_us=350, processors=2)
 BEGIN_US = LINKS_UP_US + 2 * SECOND_US
 
 
-def latency_us(protocol, rate_per_s, seconds, *, cost=None, conditions=None):
+def latency_us(protocol, rate_per_s, seconds, *, cost=None, conditions=None, seed=1):
     """Load all sites. Return the mean of their medians and the p99, over the second half of the time."""
     kind = LossyBench if conditions else VirtualBench
-    bench = kind(MATRIX, protocol=protocol, leader=None if protocol == "epaxos" else MATRIX.index("CA"))
+    bench = kind(MATRIX, protocol=protocol, leader=None if protocol == "epaxos" else MATRIX.index("CA"), seed=seed)
     bench.run_until(BEGIN_US)
     if conditions:
         bench.change(links_of(MATRIX, conditions))
@@ -60,6 +60,10 @@ def test_a_light_load_is_as_fast_as_without_the_gap(protocol, monkeypatch):
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("conditions", ["jitter=5ms", "jitter=20ms", "loss=1%"])
 def test_lossy_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
-    with_us, _ = latency_us(protocol, 25, 12, conditions=conditions)
+    def mean_us():
+        seeds = range(10) if "loss" in conditions else [1]  # which messages are lost moves one run by up to a tenth
+        return mean(latency_us(protocol, 25, 12, conditions=conditions, seed=seed)[0] for seed in seeds)
+
+    with_us = mean_us()
     monkeypatch.setattr(gap, "GAP_MAX_US", 0)
-    assert with_us < 1.03 * latency_us(protocol, 25, 12, conditions=conditions)[0]
+    assert with_us < 1.03 * mean_us()
