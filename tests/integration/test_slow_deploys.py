@@ -55,6 +55,10 @@ def has_state(sites, name):
     return False
 
 
+def is_ready(sites, name):
+    return has_state(sites, name) and sites.replica(name).status()["ready"]
+
+
 async def stop(sites, *names, kill=False):
     """A clean stop has a majority save all calls. If all replicas have a state and stop, the slowest is not awaited."""
     before = sites.count("stopped_unsaved")
@@ -126,7 +130,8 @@ async def play(protocol, seed, *, work, at, action, is_repeated):
             took_s = trio.current_time() - began_s
             assert not sites.refusals
         for name in sites.names:
-            if sites.release[name] is not release:
+            if sites.release[name] is not release:  # as in any rolling restart, it waits until the others are ready
+                await until(lambda: all(is_ready(sites, each) for each in sites.names))
                 await deploy(sites, release, [name])
         await sites.check()
         assert sites.replica("CA").status()["checkpoints"]["executed"] <= CHECKPOINTS_MAX
@@ -153,9 +158,9 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
     pairs.exclude(at="CA", action="the majority stops")
     # The first stop leaves a fetch, whose pin must not keep the others from their last snapshot.
     pinned = {"work": "fetch", "action": "the majority stops", "at": "all", "is_repeated": True}
-    for case in chain(pairs.cases(seed=chance), [pinned]):
-        print(case)
-        if not await play(protocol, chance, **case):
+    for seed, case in enumerate(chain(pairs.cases(seed=chance), [pinned]), 1_000 * chance):
+        print(seed, case)
+        if not await play(protocol, seed, **case):
             del case["work"]
         if case is not pinned:
             pairs.count(**case)
