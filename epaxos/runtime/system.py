@@ -121,7 +121,7 @@ def has_lost_its_poll() -> bool:
 # -- files
 
 _LOCKED_AT: Final = 1 << 30
-"""Windows lets nobody read a locked byte, so that byte lies behind the text of a lock file."""
+"""The offset of the byte that `lock` locks on Windows. No other process can read it, so it lies behind any text."""
 _position: Final = threading.Lock()
 
 

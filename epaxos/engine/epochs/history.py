@@ -51,7 +51,7 @@ def builder(limits: Limits, retry_us: int, rng: Random, preferred: str | None = 
     return build
 
 
-def behind_door(build: Build) -> Build:
+def with_holdback(build: Build) -> Build:
     """Return a `Build` whose executors can take SCCs back. Other machines need not pay for the detour."""
 
     def built(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:

@@ -24,9 +24,11 @@ UNSYNCED_BYTES: Final = 1 << 20
 UNTHROTTLED_FACTOR: Final = 4
 """The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot. Slower commands are the price."""
 LEAD: Final = 2
-"""Bytes of snapshot for each byte of log, after a grace of a quarter of `limits.checkpoint_bytes`. So a snapshot ends
-within three quarters of the interval between checkpoints. Without the grace, a small state under a heavy load would be
-written in one burst, at all replicas at once."""
+"""Bytes of snapshot for each byte of log, after a grace of a quarter of `limits.checkpoint_bytes`.
+
+So the log grows by at most the grace and half the state while a snapshot is written. Without the grace, all replicas
+would write a small state in one burst under a heavy load.
+"""
 TURN_BYTES_MAX: Final = 8 << 20
 """The most bytes that one turn writes to keep up with `LEAD`. A very large command must not stall the replica."""
 
