@@ -82,6 +82,15 @@ class Model:
         assert self.durable <= durable < len(self.states), f"`durable` went from {self.durable} to {durable}"
         self.durable, self.vouched = durable, self._durable_then[durable]
 
+    def shows_cut(self, log: bytearray, number: int) -> bool:
+        """False if a power cut could leave the same bytes as a cut of the WAL in this batch.
+
+        The batch before it shows which one was durable, and so that the file reached a step beyond that one.
+        """
+        known = self._durable_then[number - 1]
+        known_at = log.rfind(self.states[known][NEWEST]) if known else 0
+        return log.rfind(self.states[number][NEWEST]) < known_at + STEP_BYTES
+
     def check(self, store) -> int:
         """Assert that the store shows whole batches, with all that were acknowledged. Return the newest of them."""
         marks = [state.get(NEWEST) for state in self.states]

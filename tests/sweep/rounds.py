@@ -198,7 +198,7 @@ class Life:
             "bit in the newest batch": [model.durable],
             "bit in an older batch": range(1, model.durable),
             "both copies": range(1, model.vouched + 1),
-            "log cut": range(1, min(model.vouched + 1, model.durable) + 1),
+            "log cut": [each for each in range(1, model.durable + 1) if model.shows_cut(data, each)],
         }.get(damage, ())
         marks = [mark for number in batches if number and (mark := model.states[number][NEWEST]) in data]
         if damage == "bit in identity":
@@ -413,8 +413,8 @@ def main(root: Path, seed: int, times: int) -> None:
     def fail(error: BaseException | None) -> None:
         """End at once: the threads of a store that is left open may never end."""
         print(*sweep.story, sep="\n", file=sys.stderr)
-        traceback.print_exception(error)
         faulthandler.dump_traceback()
+        traceback.print_exception(error)  # last, since a log may show only its end
         os._exit(1)
 
     signal.signal(signal.SIGALRM, lambda *_: fail(TimeoutError(f"a round took {WITHIN_S} s")))
