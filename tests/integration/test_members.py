@@ -118,6 +118,24 @@ async def test_wrong_requests_change_nothing(autojump_clock: MockClock, cluster:
     assert ca.members()["epoch"] == 0
 
 
+async def test_a_learner_that_calls_at_the_last_moment_has_time_to_be_called_back(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    async def join_late() -> None:
+        await trio.sleep(changes.START_S - 2)
+        join(cluster, "OR")
+        address = cluster.network.addresses.popitem()  # so it can call, but not be called
+        await trio.sleep(4)
+        cluster.network.addresses.update([address])
+
+    lines: list[str] = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(join_late)
+        await cluster.replicas["CA"].add_members("OR", progress=lines.append)
+    assert "OR cannot be reached" in "\n".join(lines)
+    assert named(cluster, "CA") == "CA VA IR OR"
+
+
 async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: MockClock, cluster: Cluster) -> None:
     for name in ("CA", "VA"):
         for wire in cluster.network.wires(name, "IR"):
