@@ -85,10 +85,17 @@ async def run(package: str, jobs: int, folder: Path) -> Outcome:
                 context = python(ENVIRONMENT, JOBS, [word.format(url=url) for word in words], log, variables)
                 return await stack.enter_async_context(context)
 
+            async def fail_if_it_ends(worker: trio.Process) -> None:
+                raise AssertionError(f"a worker has ended with code {await worker.wait()}: {printed(log)}")
+
             workers = [await start(site, WORKERS[package]) for site in SITES]
             start_s = trio.current_time()
             client = await start(SITES[0], (f"with_{package}.py", str(jobs)))
-            await _until_all_have_run(reports, jobs, cluster)
+            async with trio.open_nursery() as nursery:
+                for worker in workers:
+                    nursery.start_soon(fail_if_it_ends, worker)
+                await _until_all_have_run(reports, jobs, cluster)
+                nursery.cancel_scope.cancel()
             seconds = trio.current_time() - start_s
             await cluster.wait_ready(within_s=WITHIN_S)
             assert client.stdin is not None
