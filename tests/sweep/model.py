@@ -83,9 +83,10 @@ class Model:
         self.durable, self.vouched = durable, self._durable_then[durable]
 
     def shows_cut(self, log: bytearray, number: int) -> bool:
-        """False if a power cut could leave the same bytes as a cut of the WAL in this batch.
+        """True if recovery can tell a cut of the WAL in batch `number` from a power cut.
 
-        The batch before it shows which one was durable, and so that the file reached a step beyond that one.
+        Say that batch 19 names batch 16 as durable. The file then reached one step of growth beyond batch 16, so a cut
+        of batch 20 within that step must be refused. A power cut can leave a file that ends anywhere after the step.
         """
         known = self._durable_then[number - 1]
         known_at = log.rfind(self.states[known][NEWEST]) if known else 0
