@@ -121,6 +121,30 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         ),
     ),
     (
+        "vr/one-request-for-a-gap",
+        of_leader(
+            "vr-gap-asked-each-time",
+            "each operation behind a gap asks for a state transfer",
+            ("follow", "self.state.is_new_gap(self.state.matched)", "True"),
+        ),
+    ),
+    (
+        "zab/one-report-for-a-gap",
+        of_leader(
+            "zab-gap-reported-each-time",
+            "each proposal behind a gap asks for a synchronisation",
+            ("follow", ", once=True", ""),
+        ),
+    ),
+    (
+        "zab/one-report-for-a-gap",
+        of_leader(
+            "zab-gap-reported-once-only",
+            "a heartbeat does not repeat a lost report",
+            ("follow", "if not once or ", "if "),
+        ),
+    ),
+    (
         "zab/a-history-grows-after-the-vote",
         of_leader(
             "zab-votes-trusted",

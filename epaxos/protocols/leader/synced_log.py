@@ -36,6 +36,7 @@ class History(BallotMember):
         super().__init__(config, rng, log, Log, quorums(config.n).majority)
         self.synced = load_number(log, SYNCED_KEY)
         """The last term that this replica was synced with. It is saved under `SYNCED_KEY`."""
+        self._gap: tuple[int, int] | None = None
 
     @property
     def is_synced(self) -> bool:
@@ -46,6 +47,15 @@ class History(BallotMember):
     @abc.abstractmethod
     def rank(self) -> tuple[int, ...]:
         """The key by which logs are compared."""
+
+    def is_new_gap(self, last: int) -> bool:
+        """Return True for the first entry that cannot follow `last`. Only that one and heartbeats report the gap.
+
+        Say that 6 to 50 overtake entry 5, and each asked for it. Late requests would make the leader send all 46 again
+        and again, and each copy would cause further requests.
+        """
+        before, self._gap = self._gap, (self.term, last)
+        return self._gap != before
 
     def cut(self, last: int) -> None:
         """Drop the entries after `last`. Raises InvariantBroken for a committed one."""
@@ -71,7 +81,7 @@ class History(BallotMember):
         return max(states, key=lambda state: state.rank)
 
     def digest(self) -> tuple[object, ...]:
-        return (super().digest(), self.synced)
+        return (super().digest(), self.synced, self._gap)
 
 
 class HistoryLeadership(BallotLeadership):

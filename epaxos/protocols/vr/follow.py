@@ -39,7 +39,8 @@ class Follow:
         view = message.view if isinstance(message, Prepare) else message.op_view
         self.state.take(message.op, Entry(view, message.payload))
         self._learn(message.commit)
-        self._answer(peer, message.op, message.round)
+        if message.op <= self.state.matched or self.state.is_new_gap(self.state.matched):
+            self._answer(peer, message.op, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
         """Handle a heartbeat, whose answer shows that the primary is still followed, or a new commit number (round 0).

@@ -59,7 +59,7 @@ class Lead(HistoryLeadership):
     def on_ack_epoch(self, peer: ReplicaId, message: AckEpoch) -> None:
         """Synchronise a follower.
 
-        Say that proposal 5 is lost, and 6 to 50 are in flight. Each of them makes the follower report 4 again. So equal
+        Say that proposal 5 is lost. Each heartbeat that is in flight makes the follower report 4 again. So equal
         reports are ignored, and proposals wait for the answer to Diff. Otherwise each report would send them all anew.
 
         No proposal is in flight at a follower's first report. If it fits, they follow at once, to save a round trip.
