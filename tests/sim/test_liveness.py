@@ -13,6 +13,7 @@ import pytest
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import Echoes
 from epaxos.protocols.leader.flow import Window
+from epaxos.protocols.leader.synced_log import History
 from epaxos.protocols.raft.elect import Elect
 from epaxos.testing.invariants import ALL, OUTSIDE
 from epaxos.testing.sim import faults
@@ -26,6 +27,12 @@ BURST_SEED = 14
 """Its overload is a burst of large values at all sites, half of them on a hot key."""
 NARROW_SEED = 13147
 """One of its followers lacks nearly the whole log, and gets one entry in each round trip of almost half a second."""
+REORDERING_SEED = 2594
+"""A follower restarts with an empty log, and messages overtake each other."""
+WAITING_SEED = 2147
+"""Damage needs the operator, who comes after 12 000 heartbeats."""
+SPARSE_SEED = 3421
+"""Each of its seven sites writes less than the mean while the traffic is measured."""
 
 pytestmark = pytest.mark.slow
 
@@ -90,6 +97,16 @@ def test_a_window_of_one_entry_on_a_long_link_gets_its_time(monkeypatch: pytest.
     assert run_seed(NARROW_SEED, protocol="raft", n=3).violations[0].startswith("convergence: ")
 
 
+def test_a_storm_of_copies_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_seed(REORDERING_SEED, protocol="vr", n=3).violations == ()
+    monkeypatch.setattr(History, "is_new_gap", lambda self, last: True)
+    assert "never stops sending" in run_seed(REORDERING_SEED, protocol="vr", n=3).violations[0]
+
+
+def test_heartbeats_are_no_storm() -> None:
+    assert run_seed(WAITING_SEED, protocol="raft", n=3).violations == ()
+
+
 def test_a_throttled_link_sends_slowly_until_its_time() -> None:
     calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
     network = Network(2, replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000), Random(0))
@@ -99,6 +116,10 @@ def test_a_throttled_link_sends_slowly_until_its_time() -> None:
 
 def test_a_burst_of_large_values_passes() -> None:
     assert run_seed(BURST_SEED, n=3, play=LOADS["overload"]()).violations == ()
+
+
+def test_a_quiet_moment_does_not_make_the_links_too_narrow() -> None:
+    assert run_seed(SPARSE_SEED, n=7, play=LOADS["overload"]()).violations == ()
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ first. It ends once all sites are served as before the trigger. `BackToNormal` j
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import permutations
@@ -143,7 +143,10 @@ class Overload:
         """Give the links the rate of which the load needs its share."""
         world, self._copies_max = self._world, COPIES_MAX[self._size_bytes] * self._copies()
         most_bytes = max((sent - before.get(link, 0) for link, sent in world.network.sent_bytes.items()), default=1)
-        world.network.bytes_per_s = max(1, int(most_bytes * SECOND_US / WINDOW_US / self._share))
+        # Say that each of seven sites has written 3 times in the window, for a mean of 3.4. The load would fill more.
+        writes = Counter(site for (site, _), at_us in self._writes.values() if at_us >= world.now_us - WINDOW_US)
+        period_us = min(WINDOW_US, max(writes.values()) * self._interval_us)
+        world.network.bytes_per_s = max(1, int(most_bytes * SECOND_US / period_us / self._share))
         world.after(WINDOW_US + SECOND_US, self._strike)
 
     def _strike(self) -> None:
