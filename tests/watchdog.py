@@ -16,9 +16,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic
 from types import FrameType
+from unittest.mock import patch
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 TICKS = 25
 """How often it looks within the limit."""
@@ -26,6 +28,7 @@ CHILDRENS_SHARE = 0.1
 """The part of the time that counts while a child process computes. A slow machine stretches such work the most."""
 
 _WATCHES: list[_Watch] = []
+_SET_WAKEUP_FD = signal.set_wakeup_fd
 
 
 class Hung(BaseException):
@@ -39,7 +42,8 @@ def watched(limit_s: float) -> Iterator[None]:
     before = signal.signal(signal.SIGALRM, watch.tick)
     signal.setitimer(signal.ITIMER_REAL, limit_s / TICKS, limit_s / TICKS)
     try:
-        yield
+        with patch("signal.set_wakeup_fd", _set_wakeup_fd):
+            yield
     except BaseException:
         if not watch.report:
             raise
@@ -101,6 +105,13 @@ def _is_in_trio() -> bool:
     with contextlib.suppress(RuntimeError):
         return trio.lowlevel.current_trio_token() is not None
     return False
+
+
+def _set_wakeup_fd(fd: int, **options: bool) -> int:
+    """Let no tick wake a run in virtual time. It would add a task to one moment, and shift the seeded order."""
+    if _is_in_trio() and isinstance(trio.lowlevel.current_clock(), MockClock):
+        return -1
+    return _SET_WAKEUP_FD(fd, **options)
 
 
 def _raise_hung() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 
 import trio
 from trio.testing import MockClock
@@ -13,8 +14,8 @@ from tests.conftest import MakeConfig
 from tests.support.cluster import History, Outcomes, draw_order_from, running
 
 
-def stormy(config: Config, seed: int) -> list[object]:
-    """Commands at two replicas while links break: every answer and every call, and when."""
+def stormy(config: Config, seed: int, *, ticks: bool = False) -> list[object]:
+    """Commands at two replicas while links break: every answer and every call, and when. `ticks` are the watchdog's."""
     draw_order_from(seed)
     outcomes, told = Outcomes(), list[object]()
 
@@ -30,6 +31,8 @@ def stormy(config: Config, seed: int) -> list[object]:
                     nursery.start_soon(propose, cluster, name, number)
                 await trio.sleep(rng.expovariate(20))
                 cluster.network.reset(*rng.sample(config.names, 2))
+                if ticks:
+                    signal.raise_signal(signal.SIGALRM)
         told.extend(cluster.network.calls)
         told.extend(cluster.machines["IR"].commands)
 
@@ -38,7 +41,7 @@ def stormy(config: Config, seed: int) -> list[object]:
 
 
 def test_one_seed_is_one_run(make_config: MakeConfig) -> None:
-    runs = [stormy(make_config(3), seed) for seed in (1, 1, 2)]
+    runs = [stormy(make_config(3), 1), stormy(make_config(3), 1, ticks=True), stormy(make_config(3), 2)]
     assert len(runs[0]) > 100
     assert runs[0] == runs[1]
     assert runs[0] != runs[2]
