@@ -125,7 +125,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         of_leader(
             "vr-gap-asked-each-time",
             "each operation behind a gap asks for a state transfer",
-            ("follow", "self.state.is_new_gap(self.state.matched)", "True"),
+            ("follow", "self.state.may_report_gap()", "True"),
         ),
     ),
     (
@@ -133,15 +133,15 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         of_leader(
             "zab-gap-reported-each-time",
             "each proposal behind a gap asks for a synchronisation",
-            ("follow", ", once=True", ""),
+            ("follow", ", is_entry=True", ""),
         ),
     ),
     (
-        "zab/one-report-for-a-gap",
+        "vr/a-gap-on-a-slow-link",
         of_leader(
-            "zab-gap-reported-once-only",
-            "a heartbeat does not repeat a lost report",
-            ("follow", "if not once or ", "if "),
+            "vr-gap-asked-once",
+            "a backup is silent while the operations behind a gap arrive",
+            ("leader.synced_log", "+ self.heartbeat_us()", "+ 10**9"),
         ),
     ),
     (

@@ -99,7 +99,7 @@ def test_a_window_of_one_entry_on_a_long_link_gets_its_time(monkeypatch: pytest.
 
 def test_a_storm_of_copies_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_seed(REORDERING_SEED, protocol="vr", n=3).violations == ()
-    monkeypatch.setattr(History, "is_new_gap", lambda self, last: True)
+    monkeypatch.setattr(History, "may_report_gap", lambda self: True)
     assert "never stops sending" in run_seed(REORDERING_SEED, protocol="vr", n=3).violations[0]
 
 

@@ -36,7 +36,7 @@ class History(BallotMember):
         super().__init__(config, rng, log, Log, quorums(config.n).majority)
         self.synced = load_number(log, SYNCED_KEY)
         """The last term that this replica was synced with. It is saved under `SYNCED_KEY`."""
-        self._gap: tuple[int, int] | None = None
+        self._report_us = 0
 
     @property
     def is_synced(self) -> bool:
@@ -48,14 +48,16 @@ class History(BallotMember):
     def rank(self) -> tuple[int, ...]:
         """The key by which logs are compared."""
 
-    def is_new_gap(self, last: int) -> bool:
-        """Return True for the first entry that cannot follow `last`. Only that one and heartbeats report the gap.
+    def may_report_gap(self) -> bool:
+        """Return True if an entry behind a gap may report it, as one in each heartbeat interval does.
 
-        Say that 6 to 50 overtake entry 5, and each asked for it. Late requests would make the leader send all 46 again
-        and again, and each copy would cause further requests.
+        Say that 6 to 50 overtake entry 5. If each asked for it, late requests would make the leader send all 46 again
+        and again. If only the first did, the leader would hear nothing while they cross a slow link, and resign.
         """
-        before, self._gap = self._gap, (self.term, last)
-        return self._gap != before
+        if self.now.mono_us < self._report_us:
+            return False
+        self._report_us = self.now.mono_us + self.heartbeat_us()
+        return True
 
     def cut(self, last: int) -> None:
         """Drop the entries after `last`. Raises InvariantBroken for a committed one."""
@@ -81,7 +83,7 @@ class History(BallotMember):
         return max(states, key=lambda state: state.rank)
 
     def digest(self) -> tuple[object, ...]:
-        return (super().digest(), self.synced, self._gap)
+        return (super().digest(), self.synced, self._report_us)
 
 
 class HistoryLeadership(BallotLeadership):

@@ -39,7 +39,7 @@ class Follow:
         view = message.view if isinstance(message, Prepare) else message.op_view
         self.state.take(message.op, Entry(view, message.payload))
         self._learn(message.commit)
-        if message.op <= self.state.matched or self.state.is_new_gap(self.state.matched):
+        if message.op <= self.state.matched or self.state.may_report_gap():
             self._answer(peer, message.op, message.round)
 
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:

@@ -69,7 +69,7 @@ class Follow:
     def on_proposal(self, peer: ReplicaId, message: Proposal) -> None:
         """Append the next transaction. This history is a prefix of the leader's, so an earlier one is a duplicate."""
         state = self.state
-        if self._has(peer, message.counter - 1, once=True):
+        if self._has(peer, message.counter - 1, is_entry=True):
             if message.counter > state.log.last:
                 state.put(message.counter, Entry(message.zxid_epoch, message.payload))
             state.commit_upto(min(message.commit, state.log.last))
@@ -85,8 +85,8 @@ class Follow:
             if message.round:
                 self._ack(peer, message.round)
 
-    def _has(self, leader: ReplicaId, counter: int, *, once: bool = False) -> bool:
-        """Return whether the history is the leader's up to `counter`. If not, ask to synchronise, or only `once`.
+    def _has(self, leader: ReplicaId, counter: int, *, is_entry: bool = False) -> bool:
+        """Return whether the history is the leader's up to `counter`. If not, ask for a synchronisation.
 
         Say that the old leader left x here as entry 9, and the new one has y there. Before the leader's Diff, this
         replica would acknowledge entry 9 as a copy of y, and execute x. After a lost proposal it would acknowledge a
@@ -94,7 +94,7 @@ class Follow:
         """
         if self.state.is_prefix and counter <= self.state.log.last:
             return True
-        if not once or self.state.is_new_gap(self.state.log.last):
+        if not is_entry or self.state.may_report_gap():
             self.state.report(leader)
         return False
 
