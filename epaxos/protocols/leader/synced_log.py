@@ -37,6 +37,7 @@ class History(BallotMember):
         self.synced = load_number(log, SYNCED_KEY)
         """The last term that this replica was synced with. It is saved under `SYNCED_KEY`."""
         self._report_us = 0
+        """The monotonic time before which no entry causes a further report of a gap."""
 
     @property
     def is_synced(self) -> bool:
@@ -49,7 +50,7 @@ class History(BallotMember):
         """The key by which logs are compared."""
 
     def may_report_gap(self) -> bool:
-        """Return True if an entry behind a gap may report it, as one in each heartbeat interval does.
+        """Return True at most once in a heartbeat interval. The caller then reports the gap before an entry.
 
         Say that 6 to 50 overtake entry 5. If each asked for it, late requests would make the leader send all 46 again
         and again. If only the first did, the leader would hear nothing while they cross a slow link, and resign.
