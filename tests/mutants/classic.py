@@ -145,6 +145,14 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         ),
     ),
     (
+        "zab/a-gap-on-a-slow-link",
+        of_leader(
+            "zab-gap-reported-once",
+            "a follower is silent while the proposals behind a gap arrive",
+            ("leader.synced_log", "+ self.heartbeat_us()", "+ 10**9"),
+        ),
+    ),
+    (
         "zab/a-history-grows-after-the-vote",
         of_leader(
             "zab-votes-trusted",
