@@ -31,6 +31,8 @@ REORDERING_SEED = 2594
 """A follower restarts with an empty log, and messages overtake each other."""
 WAITING_SEED = 2147
 """Damage needs the operator, who comes after 12 000 heartbeats."""
+PINNED_SEED = 197
+"""It changes to EPaxos, and waits a minute for a pin."""
 SPARSE_SEED = 3421
 """Each of its seven sites writes less than the mean while the traffic is measured."""
 
@@ -105,6 +107,10 @@ def test_a_storm_of_copies_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_heartbeats_are_no_storm() -> None:
     assert run_seed(WAITING_SEED, protocol="raft", n=3).violations == ()
+
+
+def test_probes_are_no_storm() -> None:
+    assert run_seed(PINNED_SEED, protocol="vr", n=5).violations == ()
 
 
 def test_a_throttled_link_sends_slowly_until_its_time() -> None:
