@@ -26,8 +26,13 @@ batch is written twice in a row, under one sync, and recovery takes whichever co
 one copy read such a file too, since they find batches by `sequence`.
 
 **A cut file.** The write of a batch also extends the file well beyond that batch (`file_bytes`). So a file that ends
-soon after a durable batch was cut, and recovery fails. A cut goes unseen only if it lies more than one step of growth
-beyond the last batch that is known to be durable.
+soon after a durable batch was cut, and recovery fails. But say that a copy ends in the middle of a batch of 5 MB. A
+power cut during its write would leave the same bytes. So the page before the ring is a header::
+
+    u32 crc | 12 zeros | u64 incarnation id | u64 a size that the file has durably reached
+
+A batch counts as durable only once the header's size includes it. Releases without a header skip that page, since no
+batch has the incarnation id 0.
 """
 
 from __future__ import annotations
@@ -73,6 +78,7 @@ Record = tuple[bytes, bytes | None]
 """One item of `Records`."""
 
 _HEAD: Final = struct.Struct("<IIQQQ")
+_HEADER: Final = struct.Struct("<I12xQQ")
 _ENTRY: Final = struct.Struct("<HI")
 _CRC_BYTES: Final = 4
 _PIECE_BYTES: Final = 1 << 20
@@ -105,7 +111,7 @@ class Placed(NamedTuple):
     """An encoded write batch, with its place in the WAL."""
 
     offset: int
-    """The offset in the file, in bytes. It is a multiple of the page size."""
+    """The offset from the start of the ring, in bytes. It is a multiple of the page size."""
     parts: Sequence[bytes]
     """The bytes of both copies, in consecutive parts. A large value is a part of its own, and shares its memory."""
     sequence: int
@@ -195,6 +201,12 @@ def file_bytes(end: int, page_bytes: int = PAGE_BYTES) -> int:
     """Return the least size of a file in which a durable write batch ends at `end`: one to two steps more."""
     step_bytes = AHEAD_PAGES * page_bytes
     return (-(-end // step_bytes) + 1) * step_bytes
+
+
+def encode_header(incarnation_id: int, size_bytes: int) -> bytes:
+    """Return the first page of a file that has durably reached `size_bytes`."""
+    crc = crc32(_HEADER.pack(0, incarnation_id, size_bytes)[_CRC_BYTES:], 0)
+    return _HEADER.pack(crc, incarnation_id, size_bytes).ljust(PAGE_BYTES, b"\0")
 
 
 def py_encode_write_batch(
@@ -303,20 +315,34 @@ def unapplied(path: object, data: Content, position: Position, page_bytes: int =
 def check_not_cut(path: object, data: Content, position: Position, page_bytes: int = PAGE_BYTES) -> None:
     """Raise StorageError if the WAL `data` is shorter than it was when one of its write batches became durable.
 
-    A power cut may leave any size that is not below that. Up to 0.4.0 a WAL has single copies, and may end anywhere.
+    A power cut may leave any size that is not below that.
     """
-    found = list(write_batches(data, position.incarnation_id, page_bytes))
-    has_copies = len({batch.sequence for batch in found}) < len(found)
-    ends_in_first_pair = any(not batch.offset and len(data) < COPIES * batch.end for batch in found)
-    if not (has_copies or ends_in_first_pair):
-        return
-    synced = max(position.applied, *(batch.synced for batch in found))
-    ends = [batch.end for batch in found if batch.sequence <= synced]
-    if not ends or len(data) < file_bytes(max(ends), page_bytes):
+    if len(data) < _size_in_header(data, position.incarnation_id) or _batches_show_cut(data, position, page_bytes):
         raise StorageError(
             f"{path}: the write-ahead log was cut short, at {len(data)} bytes. Restore the whole file, if a copy was "
             f"interrupted; otherwise {LOST}"
         )
+
+
+def _size_in_header(data: Content, incarnation_id: int) -> int:
+    """Return 0 if the header is torn, damaged or of another incarnation. Up to 0.5.0 a WAL has none."""
+    if len(data) < _HEADER.size:
+        return 0
+    header = bytes(data[0 : _HEADER.size])
+    size_bytes: int = _HEADER.unpack(header)[-1]
+    return size_bytes if encode_header(incarnation_id, size_bytes).startswith(header) else 0
+
+
+def _batches_show_cut(data: Content, position: Position, page_bytes: int) -> bool:
+    """True if the file ends too soon after a durable batch. Up to 0.4.0 it has single copies, and may end anywhere."""
+    found = list(write_batches(data, position.incarnation_id, page_bytes))
+    has_copies = len({batch.sequence for batch in found}) < len(found)
+    ends_in_first_pair = any(not batch.offset and len(data) < COPIES * batch.end for batch in found)
+    if not (has_copies or ends_in_first_pair):
+        return False
+    synced = max(position.applied, *(batch.synced for batch in found))
+    ends = [batch.end for batch in found if batch.sequence <= synced]
+    return not ends or len(data) < file_bytes(max(ends), page_bytes)
 
 
 def write_batches(data: Content, incarnation_id: int, page_bytes: int = PAGE_BYTES) -> Iterator[Found]:

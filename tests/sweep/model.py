@@ -82,16 +82,6 @@ class Model:
         assert self.durable <= durable < len(self.states), f"`durable` went from {self.durable} to {durable}"
         self.durable, self.vouched = durable, self._durable_then[durable]
 
-    def shows_cut(self, log: bytearray, number: int) -> bool:
-        """True if recovery can tell a cut of the WAL in batch `number` from a power cut.
-
-        Say that batch 19 names batch 16 as durable. The file then reached one step of growth beyond batch 16, so a cut
-        of batch 20 within that step must be refused. A power cut can leave a file that ends anywhere after the step.
-        """
-        known = self._durable_then[number - 1]
-        known_at = log.rfind(self.states[known][NEWEST]) if known else 0
-        return log.rfind(self.states[number][NEWEST]) < known_at + STEP_BYTES
-
     def check(self, store) -> int:
         """Assert that the store shows whole batches, with all that were acknowledged. Return the newest of them."""
         marks = [state.get(NEWEST) for state in self.states]

@@ -198,7 +198,7 @@ class Life:
             "bit in the newest batch": [model.durable],
             "bit in an older batch": range(1, model.durable),
             "both copies": range(1, model.vouched + 1),
-            "log cut": [each for each in range(1, model.durable + 1) if model.shows_cut(data, each)],
+            "log cut": range(1, model.durable + 1),
         }.get(damage, ())
         marks = [mark for number in batches if number and (mark := model.states[number][NEWEST]) in data]
         if damage == "bit in identity":

@@ -25,9 +25,11 @@ from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.storage.syncer import PureWorker, Syncer
 from epaxos.storage.volume import DirectoryVolume
-from epaxos.storage.wal import COPIES, file_bytes
+from epaxos.storage.wal import COPIES, PAGE_BYTES, file_bytes
 from epaxos.storage.wal_store import StoredRecords, WalStore
 from epaxos.testing.conformance import STORE_CHECKS, Check, StoreBench, write_batch
+
+USUAL_BYTES = file_bytes(PAGE_BYTES + COPIES * wal_store.LOG_BYTES)
 
 
 class StagedBench(StoreBench):
@@ -148,6 +150,32 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
     store.close()
 
 
+@pytest.mark.parametrize("value_bytes", [100, 3 << 20])
+def test_a_log_that_is_cut_anywhere_before_an_acknowledged_batch_is_refused(tmp_path: Path, value_bytes: int) -> None:
+    """The large batch reaches far beyond the size that any batch before it has needed."""
+    store = WalStore.open(tmp_path / "a", log_bytes=1 << 26)
+    store.write(write_batch(1, [(b"k", b"x" * value_bytes)]))
+    copy = crashed(tmp_path / "a", store, tmp_path / "b")
+    store.close()
+    end = (copy / "log").read_bytes().rindex(b"xxxx")
+    for size_bytes in [*range(end, 0, -300_001), PAGE_BYTES, 1]:
+        os.truncate(copy / "log", size_bytes)
+        for look in (WalStore.open, Table.open, StoredRecords):
+            with pytest.raises(StorageError, match=r"cut short|not the write-ahead log"):
+                look(copy)
+
+
+def test_a_damaged_header_loses_nothing(tmp_path: Path) -> None:
+    store, expected = written(tmp_path / "a", 3)
+    copy = crashed(tmp_path / "a", store, tmp_path / "b")
+    store.close()
+    intact = (copy / "log").read_bytes()
+    for at in range(32):
+        (copy / "log").write_bytes(intact[:at] + bytes([intact[at] ^ 0x40]) + intact[at + 1 :])
+        with contextlib.closing(StoredRecords(copy)) as stored:
+            assert contents(stored) == expected
+
+
 @pytest.mark.parametrize("room_bytes", [0, (1 << 20) + 10_000], ids=["nothing fits", "a write is cut short"])
 def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path, room_bytes: int) -> None:
     bench = StagedBench(tmp_path / "records", 1 << 22)
@@ -206,7 +234,7 @@ def test_the_room_of_a_large_write_batch_is_given_back_at_the_next_start(tmp_pat
         store.write(write_batch(1, [(b"i", bytes(value_bytes))]))
         store.close()
         assert store.failure is None
-    assert (tmp_path / "log").stat().st_size <= file_bytes(COPIES * wal_store.LOG_BYTES)
+    assert (tmp_path / "log").stat().st_size <= USUAL_BYTES
 
 
 def held() -> tuple[set[str], int]:
@@ -281,7 +309,7 @@ def test_the_counters_add_up(tmp_path: Path) -> None:
     store.write(write_batch(2, [(b"c", b"5")], drops=[b"a", b"b"]))
     settle(store)
     counters = store.counters
-    assert (counters.syncs, counters.records, counters.stored_bytes) == (4, 5, 10), "the start syncs both stages"
+    assert (counters.syncs, counters.records, counters.stored_bytes) == (5, 5, 10), "the start takes three syncs"
     assert counters.max_sync_us > 0
     assert store.backlog_bytes == 0
     store.close()
@@ -304,4 +332,4 @@ def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, i
     for write_seq in range(1, 21):
         store.write(write_batch(write_seq, [(b"k", bytes(500_000))]))
     store.close()
-    assert ((tmp_path / "log").stat().st_size > file_bytes(COPIES * wal_store.LOG_BYTES)) is is_large
+    assert ((tmp_path / "log").stat().st_size > USUAL_BYTES) is is_large
