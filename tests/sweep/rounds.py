@@ -125,7 +125,7 @@ class Life:
         """Free space, and assert that the store catches up or has failed, as that fault demands."""
         self._story.append("goes on")
         self.disk.is_full = False
-        self._while(lambda: self.store.backlog_bytes, retries=strike.fault == "full")
+        self._while(self._is_logging, retries=strike.fault == "full")
         looks_full = strike.call == "write data.mdb" and self.disk.free_bytes < lmdb.NEARLY_FULL_BYTES
         if strike.fault == "error" and strike.call in STORE_CALLS and not looks_full:
             self._while(lambda: True)
@@ -141,7 +141,7 @@ class Life:
     def free_and_close(self) -> None:
         """Free space, and close before the owner has asked the WAL to try again. The table tries by itself."""
         store, self.disk.is_full, self.disk.strike = self.store, False, None
-        self._while(lambda: store._stages.is_taking or (store.backlog_bytes and not store._wal.is_full))
+        self._while(lambda: store._stages.is_taking or (self._is_logging() and not store._wal.is_full))
         may_fail = self.disk.has_failed_meta
         self.stop("close")
         assert may_fail or store.failure is None, store.failure
@@ -258,6 +258,10 @@ class Life:
     def _settle(self) -> None:
         self._while(lambda: self.store.backlog_bytes and not self.disk.is_full and not self.disk.is_dead)
         self._read()
+
+    def _is_logging(self) -> bool:
+        """True while the WAL has something to write. Its header is not part of the backlog."""
+        return bool(self.store.backlog_bytes or self.store._wal._unsynced)
 
     def _while(self, waits, *, retries: bool = False) -> None:
         """Wait as the owner of a store does. Without `retries` only a signal of the store ends each wait."""

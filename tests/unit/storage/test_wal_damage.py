@@ -21,7 +21,7 @@ SEEDS = range(150)
 
 @dataclass
 class Crashed:
-    """The WAL and the table after a power cut, and the states that the disk went through."""
+    """The WAL and the table after a power cut, and the states that the disk went through. It has no header."""
 
     data: bytearray = field(default_factory=bytearray)
     table: Records = field(default_factory=dict)

@@ -228,6 +228,16 @@ def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monke
         assert contents(store) == expected
 
 
+def test_a_store_without_memory_for_its_header_closes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = WalStore.open(tmp_path)
+    monkeypatch.setattr(wal_file, "encode_header", lambda *_: bytes(1 << 60))
+    store.write(write_batch(1, [(b"k", bytes(3 << 20))]))
+    with pytest.raises(MemoryError):
+        settle(store)
+    store.close()
+    assert "out of memory" in str(store.failure) and store.durable == 0
+
+
 def test_the_room_of_a_large_write_batch_is_given_back_at_the_next_start(tmp_path: Path) -> None:
     for value_bytes in (1 << 23, 1):
         store = WalStore.open(tmp_path)
