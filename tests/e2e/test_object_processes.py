@@ -93,8 +93,9 @@ class Processes:
         return False
 
     def deploy(self, site, price, version):
-        (self.folder / f"shop{price}.py").write_text(SHOP.format(price=price, version=version))
-        self.start(site, f"shop{price}.py", site)
+        script = self.folder / f"shop_{site}.py"  # a shared file might be empty just as another site reads it
+        script.write_text(SHOP.format(price=price, version=version))
+        self.start(site, script.name, site)
 
     def told(self):
         lines = (self.folder / "told").read_text().split("\n")[:-1] if (self.folder / "told").exists() else []
