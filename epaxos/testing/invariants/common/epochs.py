@@ -156,6 +156,9 @@ class ConfirmedOffers(Invariant):
                     f"{incarnation} offers snapshot {message.number} of epoch {found.epoch}, held only by {holders}"
                 )
         if isinstance(message, Kept) and (initial_members := len(self.record.replicas())):
+            # A replica that crashes right after it has stored an epoch starts there, without `entered`.
+            if stored := stored_configuration(self.record.disks()[incarnation.replica]):
+                self._sizes.add(stored.n)
             self._judge_checks(incarnation, quorums(min((initial_members, *self._sizes))).majority)
 
     def _judge_checks(self, incarnation: Incarnation, majority: int) -> None:
