@@ -7,7 +7,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.observe.health import Health
+from epaxos.observe.health import Health, why_needed
 from epaxos.testing import MachineFault, check_machine, simulate
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import linked, running, small, until
@@ -141,6 +141,18 @@ async def test_a_forgotten_version_is_reported_once_and_refuses_no_start(autojum
         assert len(cluster.events("CA", "code_differs")) == 1
         await deploy(cluster, Released, "CA")
         assert await cluster.replicas["CA"].read(b"?") == b"70"
+
+
+@pytest.mark.trio
+async def test_a_forgotten_version_stops_a_rolling_restart_but_not_the_way_back(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Released) as cluster:
+        await pay(cluster.replicas["CA"], 70)
+        await anext(cluster.replicas["CA"].log())
+        await deploy(cluster, Forgetful, "CA")
+        await until(lambda: cluster.events("CA", "code_differs") and not why_needed(statuses(cluster), ["CA"]))
+        assert "the replay at CA gave other results" in why_needed(statuses(cluster), ["VA"])
+        await deploy(cluster, Forgetful, "CA")
+        await until(lambda: not why_needed(statuses(cluster), ["VA"]))
 
 
 @pytest.mark.trio
