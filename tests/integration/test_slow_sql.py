@@ -2,6 +2,7 @@
 
 import itertools
 import logging
+import math
 import random
 import shutil
 import sqlite3
@@ -75,6 +76,17 @@ async def test_a_runaway_holds_up_no_other_write_and_ends_with_its_caller(alone,
             nursery.cancel_scope.cancel()
         await until(lambda: not (tmp_path / "db-dry-run").exists())
         assert await db.query("SELECT a FROM t") == [(1,)]
+
+
+async def test_a_short_write_that_its_host_delays_does_not_wait_behind_a_runaway(alone, tmp_path, monkeypatch):
+    async with alone(-1) as (_, db, _connect), trio.open_nursery() as nursery:
+        nursery.start_soon(db.execute, SLOW)
+        await until((tmp_path / "db-dry-run").exists)
+        monkeypatch.setattr(dry_runs, "IN_LOOP_S", 0.5)
+        monkeypatch.setattr(dry_runs, "monotonic", lambda: math.inf)
+        monkeypatch.setattr(dry_runs, "thread_time", lambda: 0)
+        assert await db.execute(SLOW.replace("(SELECT n FROM bound)", "1000")) == [(1_000,)]
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_worker_gives_up_a_runaway_which_does_not_fill_its_session(alone, tmp_path, monkeypatch):
