@@ -20,6 +20,7 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.ports import free_ports
+from epaxos.config import Config
 from epaxos.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S, ClusterText
 from tests.support.processes import NAMES, Done, epaxos
@@ -154,6 +155,12 @@ async def test_status_fails_when_nobody_answers(tmp_path: Path, file: Path) -> N
     waited = await epaxos(tmp_path, "status", "--wait", "0")
     assert waited.code == 1
     assert waited.err.splitlines() == [f"epaxos: after 0 s: {name} does not answer" for name in NAMES]
+
+
+async def test_status_tells_a_slow_replica_from_one_without_a_port(tmp_path: Path, file: Path) -> None:
+    with socket.create_server(tuple(Config.load(file).replica("CA").client)):
+        shown = await epaxos(tmp_path, "status")
+    assert shown.code == 1 and "may be busy" in shown.err and "admin" not in shown.err
 
 
 async def test_status_of_a_replica_without_a_quorum_fails(cluster: LocalCluster, tmp_path: Path) -> None:
