@@ -6,7 +6,7 @@ import math
 import random
 import shutil
 import sqlite3
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext
 from functools import partial
 from unittest.mock import Mock
 
@@ -17,10 +17,12 @@ import epaxos
 from epaxos import client
 from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
+from epaxos.embedding import admin_port
 from epaxos.sqlite import dry_runs, machine, wal
 from epaxos.sqlite.reader import Reader
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
 from tests.conftest import WITHIN_S
+from tests.support.client_ports import Ports
 from tests.support.cluster import running
 
 pytestmark = pytest.mark.trio
@@ -184,6 +186,31 @@ async def test_slow_queries_beside_writes_are_linearizable(autojump_clock, make_
             for db in handles * 2:
                 nursery.start_soon(use, db)
     assert len(slow) > 20 and check(history, 0, step) is Verdict.LINEARIZABLE
+
+
+@pytest.mark.parametrize("is_worker", [False, True])
+async def test_a_query_that_times_out_names_slow_ones_or_the_majority(
+    autojump_clock, make_config, monkeypatch, is_worker
+):
+    ports, config = Ports(monkeypatch), make_config(3)
+    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", admin_port.serve_admin)
+    monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
+    monkeypatch.setitem(client.Client.__init__.__kwdefaults__, "connect", ports.connect)
+    async with running(config, epaxos.SqliteMachine) as cluster:
+        await cluster.stop("CA")
+        cluster.launch("CA", clients=True)
+        await until(lambda: "CA" in cluster.replicas)
+        async with epaxos.connect(epaxos.SqliteMachine, config, timeout_s=5) as worker:
+            await worker.execute("CREATE TABLE bound AS SELECT 5000 n")
+            db = worker if is_worker else epaxos.sql(cluster.replicas["CA"], timeout_s=5)
+            cluster.machines["CA"]._reader_turn = trio.Semaphore(0)  # other queries have the thread
+            with pytest.raises(epaxos.EpaxosError, match=r"no result within 5 s .* slow queries"):
+                await db.query(COUNT)
+            for name in ("VA", "IR"):
+                for wire in cluster.network.wires("CA", name):
+                    wire.stall()
+            with pytest.raises(epaxos.EpaxosError, match="is a majority up"):
+                await db.query(COUNT)
 
 
 async def test_the_wal_has_a_bound_beside_queries_that_never_pause(alone, tmp_path, monkeypatch):
