@@ -14,7 +14,7 @@ from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.support.backups import configure as configure, opened
+from tests.support.backups import back_up, configure as configure, opened
 from tests.support.cluster import KIB, History, running, small, until
 from tests.support.health import statuses
 
@@ -226,18 +226,25 @@ async def test_a_machine_loads_from_a_backup_the_entries_beside_a_skipped_one(co
 
 
 @pytest.mark.trio
-async def test_a_second_restore_of_one_backup_gives_higher_offsets_than_the_first(configure, monkeypatch):
+@pytest.mark.parametrize("source", ["plain log", "machine", "saved state"])
+async def test_a_second_restore_of_one_backup_gives_higher_offsets_than_the_first(configure, monkeypatch, source):
     config, offsets, time_ns = configure(1), [], time.time_ns
-    async with opened(config, "CA", "old", PlainLog) as replica:
-        await replica.append(b"kept", key=b"other")
-        await replica.backup("backup")
+    machine = PlainLog if source == "plain log" else History
+    if source == "saved state":
+        epaxos.save_state(machine(), "backup")
+    else:
+        await back_up(config, machine)
     for folder, later_ns in (("first", 0), ("second", 3_600 * 10**9)):
         with monkeypatch.context() as patch:
             patch.setattr(time, "time_ns", lambda later_ns=later_ns: time_ns() + later_ns)
             cluster_id = epaxos.restore("backup", config, "CA", data=f"{folder}/CA")["cluster_id"]
-        async with opened(replace(config, cluster_id=cluster_id), "CA", folder, PlainLog) as replica:
-            await replica.append(b"new", key=b"k")
-            offsets.append((await anext(replica.log(key=b"k"))).offset)
+        async with opened(replace(config, cluster_id=cluster_id), "CA", folder, machine) as replica:
+            await replica.propose(b"new", writes=[b"k"])
+            checkpoint = (await replica.snapshot()).checkpoint
+            offsets.append((await anext(replica.log(key=b"k", checkpoint=checkpoint))).offset)
+            if folder == "second" and machine is History:
+                with pytest.raises(epaxos.LogTruncated, match="restored from a backup"):
+                    await replica.log(key=b"k", after=offsets[0]).poll(10)
     assert offsets[1] >> 32 > (offsets[0] >> 32) + 3_000
 
 
