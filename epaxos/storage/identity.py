@@ -35,8 +35,8 @@ NEWEST_VERSION: Final = 7
 LOST: Final = (
     "this replica is lost: move the directory aside, and keep it. If a majority of the voters is sound, start the "
     "replica on an empty one, and run `epaxos members replace NAME`. If not, first save each replica that still "
-    "runs with `epaxos backup FILE --from-memory --at NAME`. Then change no directory, and run `epaxos recover` on all "
-    "of them, also the damaged ones"
+    "runs with `epaxos backup FILE --from-memory --at NAME`, unless it is a plain log. Then change no directory, and "
+    "run `epaxos recover` on all of them, also the damaged ones"
 )
 """The advice that ends the error message when a replica's data is gone or damaged."""
 

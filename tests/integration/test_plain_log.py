@@ -13,6 +13,8 @@ from epaxos.cli.status import troubles
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
+from epaxos.storage.identity import LOST
+from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.backups import back_up, configure as configure, opened
 from tests.support.cluster import KIB, History, running, small, until
@@ -84,6 +86,7 @@ async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_
         with pytest.raises(epaxos.StorageError) as raised:
             await drain(damaged.log())
         assert "from-memory" not in str(raised.value), "a plain log has no entries in memory"
+        assert "unless it is a plain log" in LOST, "a replica that does not start may not know its machine"
         await until(lambda: cluster.events("VA", "history_short"))
         with pytest.raises(epaxos.LogTruncated, match="a repair has dropped"):
             await by_offset(damaged)
