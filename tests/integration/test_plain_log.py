@@ -17,7 +17,7 @@ from epaxos.storage.identity import LOST
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.backups import back_up, configure as configure, opened
-from tests.support.cluster import KIB, History, running, small, until
+from tests.support.cluster import KIB, History, cut_off, running, set_world, small, until
 from tests.support.health import statuses
 
 MIB = 1 << 20
@@ -147,6 +147,31 @@ async def test_a_cursor_is_refused_as_an_offset_and_a_true_offset_waits(autojump
         cluster.launch("IR")
         await until(lambda: "IR" in cluster.replicas)
         assert (await cluster.replicas["IR"].log(key=b"a", after=saved.offset).poll(60)).id == last.id
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("role", ["voter", "read replica"])
+async def test_a_cursor_is_refused_as_an_offset_once_a_replica_is_in_touch(
+    autojump_clock, cluster_text, protocol, role
+):
+    text = cluster_text(3) if role == "voter" else cluster_text(4) + "read_replica = true\n"
+    async with open_cluster(small(text, protocol, log_bytes=100 * MIB), PlainLog) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        ca, name = cluster.replicas["CA"], cluster.config.names[-1]
+        await append([ca], range(6))
+        await until(lambda: cluster.replicas[name].status()["state_age_ms"] is not None or role == "voter")
+        cut_off(cluster, name)
+        await trio.sleep(10)
+        await append([ca], range(6, 30))
+        *_, saved, last = await drain(ca.log(key=b"a"))
+        wrong, right = (cluster.replicas[name].log(key=b"a", after=at) for at in (saved.cursor, saved.offset))
+        assert await wrong.poll(30) is None and await right.poll(30) is None
+        cluster.network.heal()
+        assert (await right.poll(60)).id == last.id
+        with pytest.raises(ValueError, match="no cursor"):
+            await wrong.poll(60)
 
 
 class Collecting(History):
