@@ -99,6 +99,23 @@ async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_
 
 
 @pytest.mark.trio
+async def test_a_history_that_a_lower_limit_has_cut_is_an_alarm_until_it_fills(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=400 * KIB), PlainLog) as cluster:
+        for log_bytes, numbers in ((0, range(30)), (400 * KIB, ())):
+            assert not cluster.events("VA", "history_short")
+            await cluster.stop("VA")
+            cluster.files["VA"] = small(cluster_text(3), log_bytes=log_bytes)
+            await cluster.start("VA")
+            await append([cluster.replicas["CA"]], numbers)
+            await trio.sleep(5)
+        assert cluster.events("VA", "history_short")
+        assert "a lower limit" in Health.of(statuses(cluster)).faults["VA"]
+        await append([cluster.replicas["CA"]], range(30, 90))
+        await trio.sleep(5)
+        assert not any(each["history"]["warning"] for each in statuses(cluster))
+
+
+@pytest.mark.trio
 async def test_a_fetched_history_is_trimmed_like_any_other(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=200 * KIB), PlainLog) as cluster:
         await append([cluster.replicas["CA"]], range(40))
@@ -108,6 +125,7 @@ async def test_a_fetched_history_is_trimmed_like_any_other(autojump_clock, clust
             await trio.sleep(3)
             history = cluster.replicas["IR"].status()["history"]
             assert 200 * KIB <= history["bytes"] < 400 * KIB and not history["warning"]
+            assert not cluster.events("IR", "history_short")
             with pytest.raises(epaxos.LogTruncated, match=r"older than limits\.log_bytes") as raised:
                 await by_offset(cluster.replicas["IR"])
             numbers = sorted((await by_offset(cluster.replicas["IR"], raised.value.first)).values())
