@@ -99,7 +99,7 @@ async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_
 
 
 @pytest.mark.trio
-async def test_a_history_that_a_lower_limit_has_cut_is_an_alarm_until_it_fills(autojump_clock, cluster_text):
+async def test_a_history_that_a_lower_limit_has_cut_is_a_warning_until_it_fills(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=400 * KIB), PlainLog) as cluster:
         for log_bytes, numbers in ((0, range(30)), (400 * KIB, ())):
             assert not cluster.events("VA", "history_short")
@@ -109,7 +109,8 @@ async def test_a_history_that_a_lower_limit_has_cut_is_an_alarm_until_it_fills(a
             await append([cluster.replicas["CA"]], numbers)
             await trio.sleep(5)
         assert cluster.events("VA", "history_short")
-        assert "a lower limit" in Health.of(statuses(cluster)).faults["VA"]
+        assert "a lower limit" in cluster.replicas["VA"].status()["history"]["warning"]
+        assert Health.of(statuses(cluster)).health == "healthy"
         await append([cluster.replicas["CA"]], range(30, 90))
         await trio.sleep(5)
         assert not any(each["history"]["warning"] for each in statuses(cluster))
