@@ -261,6 +261,12 @@ def test_a_plain_log_has_no_queries_and_ends_with_the_replica(site, caplog):
     assert ("mine", "serving", "INFO") in [(each.name, each.event, each.levelname) for each in caplog.records]
 
 
+def test_a_thread_gets_a_status_between_two_incarnations(site):
+    with epaxos.open_replica(**site) as replica, patch.object(replica._replica.dispatcher, "attached", None):
+        status = replica.status()
+    assert (status["ready"], status["not_ready_reason"]) == (False, "it is loading a snapshot")
+
+
 def test_the_command_line_sees_an_embedded_replica(site):
     with epaxos.replicate(Lists, **site) as lists:
         address = epaxos.replica_of(lists).config.replica("CA").client
