@@ -36,7 +36,7 @@ class WatchedFile:
         """Say how the files differ from the users and passwords in use, or return an empty text. It blocks."""
         try:
             found = self._read()
-        except ConfigError as error:
+        except (ConfigError, ValueError) as error:  # the latter for a number that is too long to print
             return f"the file is invalid, so a reload or a restart would fail: {redacted(str(error))}"
         if found is None:
             return ""

@@ -50,8 +50,9 @@ def difference(tmp_path: Path, monkeypatch):
         ("cluster.toml", TEXT.replace("write", "read"), "users: shop"),
         ("cluster.toml", TEXT.replace(', "b"', ""), "users: shop"),
         ("cluster.toml", TEXT + "[[user", "invalid"),
+        ("cluster.toml", TEXT + "[limits]\nwindow = 0x" + "f" * 5_000, "invalid"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_a_change_is_named_until_it_is_undone(difference, name: str, text: str, said: str) -> None:
     before = Path(name).read_text()
