@@ -164,8 +164,9 @@ def test_a_query_explains_and_sets_nothing(machine):
         with pytest.raises(epaxos.Refused, match="PRAGMA is refused"):
             query(machine, sql)
     machine.commit(b"1")
-    query(machine, "PRAGMA foreign_keys = OFF")
-    assert query(machine, "PRAGMA foreign_keys") == [(1,)]
+    for value in ("OFF", "''"):
+        query(machine, f"PRAGMA foreign_keys = {value}")
+        assert query(machine, "PRAGMA foreign_keys") == [(1,)]
 
 
 @pytest.mark.parametrize(
