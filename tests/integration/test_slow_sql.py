@@ -144,7 +144,7 @@ async def test_a_replica_that_lacks_a_table_lets_no_runaway_of_it_in(autojump_cl
     def without_a_copy(self, is_given_up):
         raise epaxos.MachineError("it is slow")
 
-    monkeypatch.setattr(epaxos.SqliteMachine, "_copy", without_a_copy)
+    monkeypatch.setattr(epaxos.SqliteMachine, "_dry_run_copy", without_a_copy)
     async with running(make_config(3), epaxos.SqliteMachine) as cluster:
         near, far = (epaxos.sql(cluster.replicas[name]) for name in ("CA", "IR"))
         await far.execute("CREATE TABLE t (a)")

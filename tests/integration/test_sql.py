@@ -99,7 +99,7 @@ async def test_a_short_write_waits_for_no_commit_and_no_copy(autojump_clock, mak
     for module in ("dry_runs", "machine"):
         monkeypatch.setattr(f"epaxos.sqlite.{module}.monotonic", lambda: 1_000.0)
     monkeypatch.setattr(dry_runs, "_Run", partial(dry_runs._Run, began_s=1_000.0))
-    for method in ("_all_committed", "_copy"):
+    for method in ("_all_committed", "_dry_run_copy"):
         monkeypatch.delattr(epaxos.SqliteMachine, method)
     async with three(make_config(3)) as (_, handles):
         for first in range(0, 600, 200):

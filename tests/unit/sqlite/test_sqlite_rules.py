@@ -205,3 +205,7 @@ def test_temporary_files_go_beside_the_data_only_for_lack_of_a_better_place(tmp_
             assert chosen() == (tmp_path, [(str(tmp_path),)])
         finally:
             db.execute("PRAGMA temp_store_directory = ''")
+
+
+def test_a_subclass_may_have_helpers_with_everyday_names():
+    assert not {"_write", "_query", "_copy"} & {*dir(epaxos.SqliteMachine)}
