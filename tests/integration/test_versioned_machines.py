@@ -7,7 +7,9 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.engine.apply.results import REPORTED
 from epaxos.observe.health import Health, why_needed
+from epaxos.storage.damage import is_spoiled
 from epaxos.testing import MachineFault, check_machine, simulate
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import linked, running, small, until
@@ -141,6 +143,19 @@ async def test_a_forgotten_version_is_reported_once_and_refuses_no_start(autojum
         assert len(cluster.events("CA", "code_differs")) == 1
         await deploy(cluster, Released, "CA")
         assert await cluster.replicas["CA"].read(b"?") == b"70"
+
+
+@pytest.mark.trio
+async def test_a_damaged_record_of_that_report_is_written_again(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Released) as cluster:
+        await pay(cluster.replicas["CA"], 70)
+        await anext(cluster.replicas["CA"].log())
+        await deploy(cluster, Forgetful, "CA")
+        await pay(cluster.replicas["CA"], 0)
+        cluster.disks["CA"]._disk.damage(REPORTED)
+        await deploy(cluster, Released, "CA")
+        await pay(cluster.replicas["CA"], 0)
+        assert not is_spoiled(cluster.disks["CA"]._disk, REPORTED)
 
 
 @pytest.mark.trio
