@@ -11,6 +11,8 @@ import trio
 import epaxos
 from epaxos.cli.status import troubles
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
+from epaxos.engine.snapshot.send import SnapshotSender
+from epaxos.engine.snapshot.store import IS_PLAIN_LOG, reset_records
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
 from epaxos.storage.identity import LOST
@@ -96,6 +98,39 @@ async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_
             await replace_disk(cluster, name)
             assert sorted((await by_offset(cluster.replicas[name])).values()) == list(range(30))
         assert Health.of(statuses(cluster)).health == "healthy"
+
+
+@pytest.mark.trio
+async def test_a_damaged_mark_of_a_plain_log_is_written_again(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), PlainLog) as cluster:
+        await append([cluster.replicas["CA"]], range(3))
+        await cluster.stop("CA")
+        cluster.disks["CA"]._disk.damage(IS_PLAIN_LOG)
+        await cluster.start("CA")
+        await append([cluster.replicas["CA"]], range(3, 6))
+        assert cluster.disks["CA"]._disk.get(IS_PLAIN_LOG)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("down", ["CA", "VA"])
+async def test_a_fetched_history_outlives_a_reset_whose_room_is_lost(autojump_clock, cluster_text, monkeypatch, down):
+    async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
+        async with trio.open_nursery() as nursery:  # each replica gets its own order
+            for at, replica in enumerate(cluster.replicas.values()):
+                nursery.start_soon(append, [replica], range(2 * at, 90, 6))
+        await replace_disk(cluster, "IR")
+        before = [entry.id for entry in await drain(cluster.replicas["IR"].log())]
+        await cluster.stop("IR", down)
+        with (disk := cluster.disks["IR"]).open(disk._owner, map_bytes=1 << 30) as mounted:
+            mounted.store.write(reset_records(mounted.store))
+        with monkeypatch.context() as patch:
+            patch.setattr(SnapshotSender, "on_room", lambda *_: None)
+            cluster.launch("IR")
+            await trio.sleep(10)
+        await until(lambda: "IR" in cluster.failures)
+        assert isinstance(cluster.failures.pop("IR"), epaxos.StateFetched)
+        await cluster.start("IR")
+        assert [entry.id for entry in await drain(cluster.replicas["IR"].log())] == before
 
 
 @pytest.mark.trio
