@@ -158,6 +158,59 @@ def test_a_dry_run_that_reloads_the_schema_leaves_no_trace_in_fts(machine, table
     assert write(machine, search) == [(1,)] and write(machine, *call) == [(1,), (2,)]
 
 
+def test_a_dry_run_leaves_no_option_that_a_trigger_sets_by_a_quoted_name(machine):
+    option = """INSERT INTO f (f, "rank") VALUES ('rank', 'bm25(9)')"""
+    write(machine, "CREATE VIRTUAL TABLE f USING fts5 (a)", f"CREATE TRIGGER g DELETE ON post BEGIN {option}; END")
+    write(machine, "INSERT INTO f VALUES ('ant'), ('bee'), ('cat')")
+    before = query(machine, "SELECT rank FROM f('ant')")
+    machine.apply(command(call_of(["DELETE FROM post"]), TRIAL))
+    assert query(machine, "SELECT rank FROM f('ant')") == before
+
+
+AUTOMERGE = "INSERT INTO f (f) VALUES ('automerge=2')"
+WORDS = (
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 3000) "
+    "INSERT INTO f SELECT hex(randomblob(9)) FROM n"
+)
+
+
+@pytest.mark.parametrize("kind", [b"w", b"W"])
+@pytest.mark.parametrize("last", ["DROP TABLE f", "ALTER TABLE f RENAME TO g"])
+@pytest.mark.parametrize("origin", ["write", "file", "dry run", "refusal"])
+def test_automerge_of_fts4_makes_no_write_depend_on_a_commit(machine, origin, last, kind):
+    write(machine, "CREATE VIRTUAL TABLE f USING fts4 (a)", kind=kind)
+    if origin == "file":
+        machine._file.db.execute(AUTOMERGE)
+    machine.commit(b"1")
+    if origin == "write":
+        write(machine, AUTOMERGE, kind=kind)
+    elif origin == "dry run":
+        machine.apply(command(call_of([AUTOMERGE]), TRIAL))
+    elif origin == "refusal":
+        with pytest.raises(epaxos.Refused):
+            write(machine, f"{AUTOMERGE}, ('bad')", kind=kind)
+    for sql in (WORDS, last):
+        write(machine, sql, kind=kind)
+    machine.commit(b"2")
+
+
+@pytest.mark.parametrize("sql", ["INSERT INTO f (f) VALUES ('merge=9,2')", AUTOMERGE])
+def test_fts3_outlives_a_refusal_that_takes_back_its_late_inner_table(machine, sql):
+    write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)")
+    write(machine, WORDS)
+    with pytest.raises(epaxos.Refused):
+        write(machine, sql, "SELECT no")
+    write(machine, "DROP TABLE f")
+    machine.commit(b"1")
+
+
+def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
+    write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)")
+    write(machine, AUTOMERGE)
+    with pytest.raises(epaxos.Refused, match="inner tables"):
+        write(machine, "SELECT * FROM f_stat")
+
+
 def test_a_query_explains_and_sets_nothing(machine):
     assert "by_day" in query(machine, "EXPLAIN QUERY PLAN SELECT * FROM user WHERE date(joined) = 1")[0][-1]
     for sql in ("EXPLAIN PRAGMA recursive_triggers = ON", "EXPLAIN QUERY PLAN PRAGMA case_sensitive_like = ON"):
