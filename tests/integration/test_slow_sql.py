@@ -107,6 +107,18 @@ async def test_a_worker_gives_up_a_runaway_which_does_not_fill_its_session(alone
         assert await db.query("SELECT count(*) FROM t") == [(12,)]
 
 
+async def test_a_worker_gives_up_a_dry_run_that_is_stuck(alone, monkeypatch):
+    async def stuck(*_):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("epaxos.client.objects._STUCK_S", 0.0)
+    monkeypatch.setattr(dry_runs.DryRuns, "_in_a_thread", stuck)
+    async with alone(50_000) as (_, db, connect), connect(timeout_s=0.5) as worker:
+        with pytest.raises(epaxos.Rejected):
+            await worker.execute(SLOW)
+        assert await db.query("SELECT a FROM t") == []
+
+
 async def test_what_would_stop_a_replica_is_refused_whatever_its_cause(alone, monkeypatch):
     def failing(self, statement, *rest):
         if statement.sql == "DELETE FROM t":
@@ -140,7 +152,8 @@ async def test_a_dry_run_leaves_a_quarter_of_the_disk_or_is_left_out(alone, tmp_
     assert not (tmp_path / "db-dry-run").exists()
 
 
-async def test_a_replica_that_lacks_a_table_lets_no_runaway_of_it_in(autojump_clock, make_config, monkeypatch):
+@pytest.mark.parametrize("is_delayed", [False, True])
+async def test_a_replica_that_lacks_a_table_lets_no_runaway_in(autojump_clock, make_config, monkeypatch, is_delayed):
     def without_a_copy(self, is_given_up):
         raise epaxos.MachineError("it is slow")
 
@@ -149,6 +162,8 @@ async def test_a_replica_that_lacks_a_table_lets_no_runaway_of_it_in(autojump_cl
         near, far = (epaxos.sql(cluster.replicas[name]) for name in ("CA", "IR"))
         await far.execute("CREATE TABLE t (a)")
         await near.execute("CREATE TABLE bound AS SELECT 50000 n")
+        if is_delayed:
+            monkeypatch.setattr(dry_runs, "monotonic", lambda: math.inf)
         with pytest.raises(epaxos.Refused, match="at IR, it is slow"):
             await far.execute(SLOW)
 
