@@ -297,6 +297,7 @@ def test_a_router_that_died_is_told(lab: Lab) -> None:
         lab.heal()
 
 
+@pytest.mark.alone  # the benchmark refuses links that a busy machine has slowed
 def test_a_comparison_runs_on_the_links_that_it_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(places, "NAME", NAME)
     options = CompareOptions(
@@ -310,6 +311,7 @@ def test_a_comparison_runs_on_the_links_that_it_was_given(monkeypatch: pytest.Mo
     assert left(NAME) == []
 
 
+@pytest.mark.alone  # the benchmark refuses links that a busy machine has slowed
 def test_clients_without_a_voter_cross_the_links_of_the_lab(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(places, "NAME", NAME)
     options = CompareOptions(
