@@ -14,8 +14,6 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-import coverage
-
 from tests.levels import CHANGE, PYTEST, ROOT
 
 SOURCES = ("epaxos", "bench", "topology")
@@ -35,6 +33,8 @@ def unrun(node: ast.AST, lines: Collection[int], prefix: str = "") -> Iterator[s
 
 
 def main(*tests: str) -> None:
+    import coverage  # the extra `test` lacks it, and a test imports this module
+
     seeds = () if tests else ("epaxos sim --seeds 1..50", CHANGE.parts["seeds"], CHANGE.parts["operations"])
     with tempfile.TemporaryDirectory() as folder:
         sources = ",".join(str(ROOT / name) for name in SOURCES)
