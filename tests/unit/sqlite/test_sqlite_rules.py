@@ -177,8 +177,9 @@ WORDS = (
 @pytest.mark.parametrize("kind", [b"w", b"W"])
 @pytest.mark.parametrize("last", ["DROP TABLE f", "ALTER TABLE f RENAME TO g"])
 @pytest.mark.parametrize("origin", ["write", "file", "dry run", "refusal"])
-def test_automerge_of_fts4_makes_no_write_depend_on_a_commit(machine, origin, last, kind):
-    write(machine, "CREATE VIRTUAL TABLE f USING fts4 (a)", kind=kind)
+@pytest.mark.parametrize("module", ["fts3", "fts4"])
+def test_automerge_makes_no_write_depend_on_a_commit(machine, module, origin, last, kind):
+    write(machine, f"CREATE VIRTUAL TABLE f USING {module} (a)", kind=kind)
     if origin == "file":
         machine._file.db.execute(AUTOMERGE)
     machine.commit(b"1")
@@ -194,12 +195,14 @@ def test_automerge_of_fts4_makes_no_write_depend_on_a_commit(machine, origin, la
     machine.commit(b"2")
 
 
+@pytest.mark.parametrize("rest", ["", ", ('bad')"])
 @pytest.mark.parametrize("sql", ["INSERT INTO f (f) VALUES ('merge=9,2')", AUTOMERGE])
-def test_fts3_outlives_a_refusal_that_takes_back_its_late_inner_table(machine, sql):
+def test_fts3_outlives_a_refusal_that_takes_back_its_late_inner_table(machine, sql, rest):
     write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)")
     write(machine, WORDS)
     with pytest.raises(epaxos.Refused):
-        write(machine, sql, "SELECT no")
+        write(machine, sql + rest, "SELECT no")
+    assert query(machine, "SELECT count(*) FROM f") == [(3000,)]
     write(machine, "DROP TABLE f")
     machine.commit(b"1")
 
