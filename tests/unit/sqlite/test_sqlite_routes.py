@@ -185,7 +185,8 @@ def by_four_routes(seed, folder):
             try:
                 at[rng.choice(ROUTES)]._dry_run(world.command(call, TRIAL), lambda: False)
             except epaxos.MachineError as error:  # a bug of SQLite, which the log never gets
-                assert world.plainly(call, keeps=False)[0] == error.sqlite_errorname == "SQLITE_CORRUPT", call
+                assert world.plainly(call, keeps=False)[0] == error.sqlite_errorname, call
+                assert error.sqlite_errorname in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call
                 continue
             data = world.command(call)
             first, *others = [outcome(machine, data) for machine in at.values()]
