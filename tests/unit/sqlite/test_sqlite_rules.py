@@ -207,6 +207,18 @@ def test_fts3_outlives_a_refusal_that_takes_back_its_late_inner_table(machine, s
     machine.commit(b"1")
 
 
+@pytest.mark.parametrize("has_table", [False, True])
+@pytest.mark.parametrize("sql", ["INSERT INTO f (f) VALUES ('merge=9,2')", AUTOMERGE])
+def test_a_failed_command_of_fts3_ends_a_run_that_catches_it(machine, sql, has_table):
+    write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)", *[sql] * has_table)
+    write(machine, WORDS)
+    with pytest.raises(epaxos.Refused, match="SQL logic error"):
+        results(machine, command(run_call_of(f"{sql}, ('bad')")))
+    for later in (WORDS, AUTOMERGE, "DROP TABLE f"):
+        write(machine, later)
+    machine.commit(b"1")
+
+
 def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
     write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)")
     write(machine, AUTOMERGE)
