@@ -131,7 +131,7 @@ def test_rowids_end_where_the_manual_says(machine):
 
 def test_a_call_of_many_short_statements_can_be_interrupted(machine):
     with pytest.raises(Interrupted):
-        machine._dry_run(command(call_of(f"SELECT {number}" for number in range(300)), TRIAL), lambda: True)
+        machine._run_trial(command(call_of(f"SELECT {number}" for number in range(300)), TRIAL), lambda: True)
 
 
 @pytest.mark.parametrize("call", [{}, {"other": 1}, {"run": 1, "other": 1}, "SELECT 1"])
@@ -276,4 +276,5 @@ def test_temporary_files_go_beside_the_data_only_for_lack_of_a_better_place(tmp_
 
 
 def test_a_subclass_may_have_helpers_with_everyday_names():
-    assert not {"_write", "_query", "_copy"} & {*dir(epaxos.SqliteMachine)}
+    names = {"_write", "_query", "_copy", "_timed", "_roll_back", "_dry_run", "_slow_query"}
+    assert names.isdisjoint(dir(epaxos.SqliteMachine))
