@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from epaxos.bench.harness.cell import CellError, lab_links
+from epaxos.bench.harness.cell import CellError, Loaded, lab_links
 from epaxos.bench.harness.cluster import LAB_PORTS, connected_socket
 from epaxos.bench.harness.contenders import Programs, programs
 from epaxos.topology.lab import Lab
@@ -60,10 +60,20 @@ class Members:
                 self._call(site, "transfer-leadership", targetID=wanted)
         return all(status.get("leader") == wanted for status in statuses.values())
 
-    async def check_leader(self) -> None:
-        """Raise CellError if another member has taken over."""
-        if not await trio.to_thread.run_sync(self.place_leader):
+    async def await_leader(self) -> None:
+        """Return when all members follow the chosen leader. Raises ClusterError."""
+        await self._started.wait(self.place_leader)
+
+    async def was_deposed(self, loaded: Loaded) -> bool:
+        """True if another member has taken over. Raises CellError unless commands have failed too.
+
+        Such a run is in no finding. It is the far end of a curve, and must not cost the points before it.
+        """
+        if await trio.to_thread.run_sync(self.place_leader):
+            return False
+        if not any(tally.failed for tally in loaded.tallies.values()):
             raise CellError("the leader of etcd changed during the measurement: lower --rate")
+        return True
 
     def _call(self, site: str, method: str, **fields: str) -> Any:
         with closing(http.client.HTTPConnection(self._lab.state.address(site))) as connection:
@@ -89,5 +99,5 @@ async def members(lab: Lab, sites: Sequence[str], leader: str, directory: Path) 
             args += ["--initial-cluster", ",".join(map("=".join, peers.items()))]
             started.start(lab.command_in(site, [*args, "--election-timeout", str(election_ms)]))
         running = Members(lab, sites, started, leader)
-        await started.wait(running.place_leader)
+        await running.await_leader()
         yield running
