@@ -207,16 +207,30 @@ def test_fts3_outlives_a_refusal_that_takes_back_its_late_inner_table(machine, s
     machine.commit(b"1")
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
 @pytest.mark.parametrize("has_table", [False, True])
 @pytest.mark.parametrize("sql", ["INSERT INTO f (f) VALUES ('merge=9,2')", AUTOMERGE])
-def test_a_failed_command_of_fts3_ends_a_run_that_catches_it(machine, sql, has_table):
+def test_a_run_ends_only_if_a_failure_takes_back_the_late_inner_table_of_fts3(machine, sql, has_table, is_committed):
     write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)", *[sql] * has_table)
+    if is_committed:
+        machine.commit(b"0")
     write(machine, WORDS)
-    with pytest.raises(epaxos.Refused, match="SQL logic error"):
-        results(machine, command(run_call_of(f"{sql}, ('bad')")))
+    caught = command(run_call_of(f"{sql}, ('bad')"))
+    if has_table:
+        assert results(machine, caught) == ["SQLITE_ERROR"]
+    else:
+        with pytest.raises(epaxos.Refused, match="SQL logic error"):
+            results(machine, caught)
     for later in (WORDS, AUTOMERGE, "DROP TABLE f"):
         write(machine, later)
     machine.commit(b"1")
+
+
+def test_a_run_catches_a_duplicate_of_fts3_that_looks_like_a_command(machine):
+    insert = "INSERT INTO f (docid, a) VALUES (1, 'f')"
+    trigger = "CREATE TRIGGER tidy AFTER DELETE ON post BEGIN INSERT INTO f (f) VALUES ('optimize'); END"
+    write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)", trigger, insert)
+    assert results(machine, command(run_call_of(insert))) == ["SQLITE_CONSTRAINT"]
 
 
 def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
