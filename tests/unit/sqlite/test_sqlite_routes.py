@@ -183,7 +183,7 @@ def by_four_routes(seed, folder):
                 slow = SimpleNamespace(apply=partial(at["restart"]._slow_reader.reply, last=(0, 0)))
                 assert outcome(at["snapshot"], data) == outcome(slow, data) == world.plainly(query, keeps=False), query
             try:
-                at[rng.choice(ROUTES)]._run_trial(world.command(call, TRIAL), lambda: False)
+                at[rng.choice(ROUTES)]._apply_dry_run(world.command(call, TRIAL), lambda: False)
             except epaxos.MachineError as error:  # a bug of SQLite, which the log never gets
                 assert world.plainly(call, keeps=False)[0] == error.sqlite_errorname, call
                 assert error.sqlite_errorname in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call

@@ -131,7 +131,7 @@ def test_rowids_end_where_the_manual_says(machine):
 
 def test_a_call_of_many_short_statements_can_be_interrupted(machine):
     with pytest.raises(Interrupted):
-        machine._run_trial(command(call_of(f"SELECT {number}" for number in range(300)), TRIAL), lambda: True)
+        machine._apply_dry_run(command(call_of(f"SELECT {number}" for number in range(300)), TRIAL), lambda: True)
 
 
 @pytest.mark.parametrize("call", [{}, {"other": 1}, {"run": 1, "other": 1}, "SELECT 1"])
