@@ -85,6 +85,11 @@ def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsy
     assert levels.main("toy", "good", "godo") == 2
 
 
+def test_the_summary_says_why_a_part_without_tests_has_failed(monkeypatch):
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level({"count": "seq 100; exit 1"}, skips={}, at_once=1))
+    assert str(levels.run_part("toy", "count")).endswith("\n    99\n    100")
+
+
 SOURCE = """class Door:
     def interface(self):
         "Nothing to run."
