@@ -74,7 +74,7 @@ MUTANTS = {
         "self._put(BeginBackup(export, 0, pack_barrier(), 1, deadline_us, export.owner, export.pinned))",
         "self._put(BeginStaleBackup(export, export.owner, export.pinned))",
     ),
-    "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[end, stop]", "[stop]"),
+    "sessions-outlive-a-restore": ("restore m10", "backup.restore", "[END_ALL]", "[]"),
     "session-numbers-start-over": ("restore m10", "backup.restore", " base=base,", ""),
     "only-known-locks-are-raised": ("restore m11", "kv.fencing", "or 0) <", "or 2^53) <"),
     "a-base-from-the-backup": ("restore m12", "backup.restore", "time.time_ns() // 1_000, ", ""),
