@@ -2,6 +2,7 @@
 
 An invariant raises under an `if`. A seed reaches that state if it evaluates the last condition of that `if`: all that
 stands before it only selects the state. The program fails if a state is so rare that a catch would hang on a few seeds.
+Each load that the mix lacks adds a tenth as many seeds.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from itertools import product
 from types import CodeType, ModuleType
 from typing import Final
 
 from epaxos.testing.invariants import ALL
 from epaxos.testing.sim.seeds import run_seeds, spare_collector
 from epaxos.testing.sim.workers import as_ready
+from tests.levels import LOADS
 
 SHARE_MIN: Final = 0.02
 SHOWN: Final = 20
@@ -69,23 +72,25 @@ def judgements() -> list[str]:
     return [name for module in modules for name in _instrument(module)]
 
 
-def reached_by(seed: int) -> set[str]:
-    """Run a seed of the mix."""
+def reached_by(run: tuple[int, str | None]) -> set[str]:
+    """Run a seed with a load, or with that of the mix."""
+    seed, load = run
     judgements()
     _reached.clear()
-    (result,) = run_seeds([seed])
+    (result,) = run_seeds([seed], load=load)
     assert not result.violations, result.violations[0]
     return _reached.copy()
 
 
 def main(seeds: int = 400, jobs: int = os.cpu_count() or 1) -> int:
     counts = Counter(dict.fromkeys(judgements(), 0))
-    for _, reached in as_ready(reached_by, range(1, seeds + 1), jobs, spare_collector):
+    runs = [*product(range(1, seeds + 1), [None]), *product(range(1, seeds // 10 + 1), LOADS)]
+    for _, reached in as_ready(reached_by, runs, jobs, spare_collector):
         counts.update(reached)
     for name, count in reversed(counts.most_common()[-SHOWN:]):
         print(f"{count:4} {name[:150]}")
-    rare = sum(count < SHARE_MIN * seeds for count in counts.values())
-    print(f"{rare} of {len(counts)} states are reached by fewer than {SHARE_MIN:.0%} of {seeds} seeds")
+    rare = sum(count < SHARE_MIN * len(runs) for count in counts.values())
+    print(f"{rare} of {len(counts)} states are reached by fewer than {SHARE_MIN:.0%} of {len(runs)} seeds")
     return 1 if rare else 0
 
 
