@@ -3,14 +3,14 @@
 import os
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
 import cbor2
 import pytest
 
 import epaxos
-from epaxos.sqlite.commands import TRIAL, call_of, parse, run_call_of
+from epaxos.sqlite.commands import QUERY, TRIAL, call_of, parse, run_call_of
 from epaxos.sqlite.file import choose_temporary_folder
 from epaxos.sqlite.rules import with_stable_default
 from epaxos.sqlite.statements import Interrupted
@@ -238,6 +238,23 @@ def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
     write(machine, AUTOMERGE)
     with pytest.raises(epaxos.Refused, match="inner tables"):
         write(machine, "SELECT * FROM f_stat")
+
+
+@pytest.mark.parametrize(
+    ("explain", "kind"), [("", b"w"), ("", b"W"), ("", TRIAL), ("", QUERY), ("EXPLAIN", QUERY), ("EXPLAIN", b"W")]
+)
+def test_an_index_that_is_not_made_changes_no_plan(machine, tmp_path, explain, kind):
+    with closing(sqlite3.connect(tmp_path / "old")) as old:
+        old.executescript(
+            "CREATE TABLE t (a, b); WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 20) "
+            "INSERT INTO t SELECT i, i % 2 FROM n; CREATE TABLE u AS SELECT * FROM t; ANALYZE"
+        )
+    machine.load(epaxos.SqliteMachine(tmp_path / "old").save())
+    join = "SELECT t.a, u.a FROM u JOIN t USING (b) LIMIT 3"
+    as_after_a_restart = write(machine, join)
+    with suppress(epaxos.Refused):
+        machine.apply(command(call_of([f"{explain} CREATE UNIQUE INDEX k ON t (b)"]), kind))
+    assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
 
 
 def test_a_query_explains_and_sets_nothing(machine):
