@@ -43,6 +43,7 @@ def _faults(schema: Schema) -> Iterator[str]:
                 yield f"{each.name}: {error}"
         yield schema.broken_key()  # SQLite only counts violations, so mending an old one would excuse a new one
         yield from map(schema.fault_of_rows, schema.tables)
+        yield schema.mistyped_value()
         empty.executescript("PRAGMA foreign_keys = ON; PRAGMA ignore_check_constraints = ON")
         empty.set_progress_handler(lambda: True, STEPS_MAX)
         for each in own:
