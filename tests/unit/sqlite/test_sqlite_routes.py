@@ -37,10 +37,10 @@ pytestmark = pytest.mark.thorough
 
 CALLS = 70
 ROUTES = ("log", "restart", "snapshot", "founding")
-STRICTER = re.compile(r"cannot store \w+ value")
-"""Plain SQLite adds a column with such a default, and no snapshot of it could be loaded."""
-WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such table")
-"""A rebuild of plain SQLite has its foreign keys off, and meets none of these."""
+STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near")
+"""Plain SQLite adds a column whose default no snapshot could load, and gives an R*Tree the largest rowid for 1e308."""
+WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such (table|column)")
+"""A rebuild of plain SQLite has its foreign keys off, so it meets none of these, nor a trigger of their actions."""
 
 
 @contextmanager
@@ -227,6 +227,7 @@ def damage(world, machine):
     pages = machine._file.db.execute("SELECT rootpage FROM sqlite_master WHERE rootpage AND name != '_epaxos'")
     (page,) = world.rng.choice(pages.fetchall())
     machine.close()
+    world.counts["damaged"] += 1
     with machine._path.open("r+b") as file:
         file.seek(4096 * (page - 1))
         file.write(world.rng.choice([b"\0", b"\xff"]) * 4096)
@@ -236,37 +237,45 @@ def damage(world, machine):
 def with_a_failing_disk(seed, folder):
     """A machine answers a write as its sound peer does, or stops. Queries and dry runs fail without a trace."""
     with World(seed, folder) as world:
-        rng, (sound, failing) = world.rng, [world.machine(name, world.first) for name in ("sound", "failing")]
-        for _ in range(CALLS // 3):
-            kinds = rng.choices([WRITE, QUERY], k=rng.randrange(1, 5))
-            texts = [next(world.calls) if kind == WRITE else [grow(rng, "<READ>")] for kind in kinds]
-            commands = list(map(world.command, texts, kinds))
-            if (draw := rng.random()) < 0.2:
+        try:
+            return beside_a_sound_peer(world, may_damage=seed % 2)
+        except sqlite3.DatabaseError as error:  # the machine's own statements have met the damage, as in a commit
+            assert world.counts["damaged"] and error.sqlite_errorname == "SQLITE_CORRUPT"
+            return world.counts + Counter(["stopped"])
+
+
+def beside_a_sound_peer(world, may_damage):
+    rng, (sound, failing) = world.rng, [world.machine(name, world.first) for name in ("sound", "failing")]
+    for _ in range(CALLS // 3):
+        kinds = rng.choices([WRITE, QUERY], k=rng.randrange(1, 5))
+        texts = [next(world.calls) if kind == WRITE else [grow(rng, "<READ>")] for kind in kinds]
+        commands = list(map(world.command, texts, kinds))
+        if (draw := rng.random()) < 0.2:
+            failing.commit(b"1")
+            failing = damage(world, failing) if draw < 0.1 and may_damage else failing
+        elif draw < 0.5:
+            with unreadable(failing), suppress(epaxos.EpaxosError, sqlite3.Error):
+                failing.apply(world.command(next(world.calls), rng.choice([QUERY, TRIAL])))
+            world.counts["outlived"] += 1
+        try:
+            expected = replies(sound, commands, waits=True)
+        except epaxos.MachineError:  # a bug of SQLite, which a dry run would have kept out
+            return world.counts
+        try:
+            with unreadable(failing) if rng.random() < 0.08 else ExitStack():
+                found = replies(failing, commands, waits=(waits := rng.random() < 0.7))
+            failing._check_whole()
+            failing._redo_if_lost()
+        except epaxos.MachineError:
+            with pytest.raises(epaxos.MachineError, match="cannot go on"):
                 failing.commit(b"1")
-                failing = damage(world, failing) if draw < 0.1 and seed % 2 else failing
-            elif draw < 0.5:
-                with unreadable(failing), suppress(epaxos.EpaxosError, sqlite3.Error):
-                    failing.apply(world.command(next(world.calls), rng.choice([QUERY, TRIAL])))
-                world.counts["outlived"] += 1
-            try:
-                expected = replies(sound, commands, waits=True)
-            except epaxos.MachineError:  # a bug of SQLite, which a dry run would have kept out
-                return world.counts
-            try:
-                with unreadable(failing) if rng.random() < 0.08 else ExitStack():
-                    found = replies(failing, commands, waits=(waits := rng.random() < 0.7))
-                failing._check_whole()
-                failing._redo_if_lost()
-            except epaxos.MachineError:
-                with pytest.raises(epaxos.MachineError, match="cannot go on"):
-                    failing.commit(b"1")
-                return world.counts + Counter(["stopped"])
-            for text, kind, right, given in zip(texts, kinds, expected, found, strict=waits):
-                assert given == right or (kind == QUERY and not (given and right and given[0] < 0xFF)), text
-        with suppress(sqlite3.DatabaseError):  # no write has met the damage, and the snapshot does
-            assert read(failing.frozen_view())[0] == read(sound.frozen_view())[0]
-            world.counts["agreed"] += 1
-        return world.counts
+            return world.counts + Counter(["stopped"])
+        for text, kind, right, given in zip(texts, kinds, expected, found, strict=waits):
+            assert given == right or (kind == QUERY and not (given and right and given[0] < 0xFF)), text
+    with suppress(sqlite3.DatabaseError):  # no write has met the damage, and the snapshot does
+        assert read(failing.frozen_view())[0] == read(sound.frozen_view())[0]
+        world.counts["agreed"] += 1
+    return world.counts
 
 
 def replies(machine, commands, *, waits):
