@@ -68,6 +68,9 @@ async def test_every_copy_of_a_value_is_damaged_and_none_is_lost(tmp_path, proto
         for name in NAMES:
             spoil(cluster, name)
         for name in NAMES:
+            is_sound = await scrub(cluster, "--at", name) == (0, {name: "sound"})
+            if is_sound and not is_repaired(name, await cluster.status(name)):
+                spoil(cluster, name)  # a commit that was under way can write the page again, from memory
             await cluster.wait_until(name, is_repaired, within_s=WITHIN_S, what="repair its damage")
         for name in NAMES:
             await cluster.kill(name)
