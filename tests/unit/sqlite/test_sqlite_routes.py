@@ -39,8 +39,8 @@ CALLS = 70
 ROUTES = ("log", "restart", "snapshot", "founding")
 STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near")
 """Plain SQLite adds a column whose default no snapshot could load, and gives an R*Tree the largest rowid for 1e308."""
-WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such (table|column)")
-"""A rebuild of plain SQLite has its foreign keys off, so it meets none of these, nor a trigger of their actions."""
+WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such table")
+"""A rebuild of plain SQLite has its foreign keys off, and meets none of these."""
 
 
 @contextmanager
@@ -145,8 +145,15 @@ class World(ExitStack):
         self.counts["refused" if is_refused else "dropped" if drops else "applied"] += 1
         if "own" in call[0].split():  # of time, chance and `sqlite_master`, which only replicas have alike
             assert not is_refused or "no such" in found[1], (call, found)
-        elif not (is_refused and (STRICTER.search(found[1]) or (drops and WITH_KEYS_ON.search(found[1])))):
+        elif not (is_refused and (STRICTER.search(found[1]) or (drops and self._is_due_to_keys(found[1])))):
             assert found == self.plainly(call, keeps=True), call
+
+    def _is_due_to_keys(self, why):
+        """With keys on, DROP TABLE also compiles the triggers of their actions, and one may name a missing column."""
+        if lack := re.fullmatch(r"no such column: (\w+)", why):
+            triggers = self.plain.execute("SELECT sql FROM sqlite_master WHERE type = 'trigger'").fetchall()
+            return any(re.search(rf"\b{lack[1]}\b", sql) for (sql,) in triggers)
+        return bool(WITH_KEYS_ON.search(why))
 
     def compare(self, machine):
         """Compare the file of a machine with plain SQLite."""
@@ -241,7 +248,7 @@ def with_a_failing_disk(seed, folder):
             return beside_a_sound_peer(world, may_damage=seed % 2)
         except sqlite3.DatabaseError as error:  # the machine's own statements have met the damage, as in a commit
             assert world.counts["damaged"] and error.sqlite_errorname == "SQLITE_CORRUPT"
-            return world.counts + Counter(["stopped"])
+            return world.counts + Counter(["raised"])
 
 
 def beside_a_sound_peer(world, may_damage):
