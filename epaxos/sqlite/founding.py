@@ -22,7 +22,7 @@ def foreign_view(path: Path) -> View:
     with ExitStack() as stack:
         try:
             reader = stack.enter_context(closing(begin_reading(path)))
-            why = next(filter(None, _faults(Schema(reader))), "")
+            why = next(filter(None, _faults(Schema(reader))), "") or _why_no_load(reader)
         except sqlite3.Error as error:
             why = str(error)
         if why:
@@ -43,12 +43,21 @@ def _faults(schema: Schema) -> Iterator[str]:
                 yield f"{each.name}: {error}"
         yield schema.broken_key()  # SQLite only counts violations, so mending an old one would excuse a new one
         yield from map(schema.fault_of_rows, schema.tables)
-        yield schema.mistyped_value()
         empty.executescript("PRAGMA foreign_keys = ON; PRAGMA ignore_check_constraints = ON")
         empty.set_progress_handler(lambda: True, STEPS_MAX)
         for each in own:
             if each.type == "table" and not each.module and (why := _why_no_insert(empty, schema, each.name)):
                 yield f"replicas would refuse each INSERT into {each.name}: {why}"
+
+
+def _why_no_load(reader: sqlite3.Connection) -> str:
+    """Find a row that breaks NOT NULL, UNIQUE or STRICT. ADD COLUMN or an edit of the schema can leave one."""
+    for (finding,) in reader.execute(
+        "SELECT c.* FROM pragma_table_list t, pragma_integrity_check(t.name) c WHERE t.type = 'table'"
+    ):
+        if finding.startswith(("NULL value", "non-")):
+            return f"there is a {finding}, which the schema forbids: update or delete that row"
+    return ""
 
 
 def _why_no_insert(empty: sqlite3.Connection, schema: Schema, table: str) -> str:
