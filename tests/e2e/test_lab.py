@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from time import time_ns
+from time import monotonic, time_ns
 from typing import NamedTuple
 
 import pytest
@@ -30,7 +30,7 @@ from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology import Matrix
 from epaxos.topology.__main__ import topology
 from epaxos.topology.lab import Lab, LabError, bring_up, find, state as lab_state, tear_down
-from epaxos.topology.lab.measure import SO_TIMESTAMPNS
+from epaxos.topology.lab.measure import SO_TIMESTAMPNS, _Probe
 from epaxos.topology.lab.namespaces import existing, inside, prompt
 from epaxos.topology.lab.tun import router_pid
 
@@ -96,6 +96,19 @@ def test_packets_take_as_long_as_the_matrix_says(lab: Lab) -> None:
     assert set(measured) == {("A", "B"), ("A", "C"), ("B", "C")}
     for (a, b), rtt_us in measured.items():
         assert rtt_us is not None and rtt_us >= MATRIX.between_us(a, b)
+
+
+def test_the_packets_of_a_way_are_spread_so_that_one_stall_delays_few(lab, monkeypatch):
+    sent_s, ping = [], _Probe.ping
+
+    def noted(probe, *way):
+        if way == (0, 1):
+            sent_s.append(monotonic())
+        ping(probe, *way)
+
+    monkeypatch.setattr(_Probe, "ping", noted)
+    lab.measure()
+    assert sent_s[len(sent_s) // 2] - sent_s[0] > 0.25  # a slow machine only spreads them further
 
 
 def test_links_change_while_they_are_used(lab: Lab) -> None:

@@ -23,6 +23,8 @@ from epaxos.topology.lab.state import State
 PINGS: Final = 7
 _GAP_S: Final = 0.001
 """The time between two packets, so that none waits for another."""
+_ROUND_S: Final = 0.1
+"""The least time between two packets of one way, so that one stall of a busy machine does not move their median."""
 _PATIENCE_S: Final = 0.2
 _PING: Final = struct.Struct("<4sHHq")
 _HEADER_BYTES: Final = 42
@@ -98,7 +100,7 @@ def measure(state: State, pings: int = PINGS) -> dict[tuple[str, str], int | Non
                 for source, target in ways:
                     probe.ping(source, target)
                     probe.listen(monotonic() + _GAP_S, len(ways) * pings)
-                probe.listen(monotonic() + apart_s, len(ways) * pings)
+                probe.listen(monotonic() + max(apart_s, _ROUND_S), len(ways) * pings)
             probe.listen(monotonic() + slowest_s + _PATIENCE_S, len(ways) * pings)
     finally:
         probe.close()
