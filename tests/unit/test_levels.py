@@ -62,6 +62,7 @@ def test_a_test_that_hangs_fails_and_names_where_it_waited(tmp_path, repository)
     (tmp_path / "test_hanging.py").write_text(HANGING)
     environment = os.environ | {levels.VARIABLE: "change", "PYTHONPATH": str(repository)}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    environment.pop("COVERAGE_PROCESS_START", None)  # the watchdog leaves a traced test alone
     line = [sys.executable, "-m", "pytest", "-p", "tests.conftest"]
     done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WITHIN_S)
     assert "5 failed, 1 passed" in done.stdout
