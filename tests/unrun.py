@@ -42,10 +42,12 @@ def main(*tests: str) -> None:
             f"[run]\nparallel = true\nsigterm = true\npatch = _exit\nsource = {sources}\ndata_file = {folder}/data\n"
             "disable_warnings = no-data-collected, module-not-measured, couldnt-parse\n"
         )
+        traced = os.environ | {"COVERAGE_PROCESS_START": str(settings)}
         for command in f"{PYTEST} --part quick --part thorough --tb=no {' '.join(tests)}", *seeds:
-            if subprocess.run(
-                command, shell=True, env=os.environ | {"COVERAGE_PROCESS_START": str(settings)}
-            ).returncode:
+            # The pipe ends with the last child. One of `multiprocessing` outlives its parent, then renames its data.
+            done = subprocess.run(command, shell=True, env=traced, stderr=subprocess.PIPE, text=True)
+            sys.stderr.write(done.stderr)
+            if done.returncode:
                 print(f"`{command}` has failed while it was traced, so the list may be too long")
         measured = coverage.Coverage(config_file=settings)
         measured.combine(strict=True)
