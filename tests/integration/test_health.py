@@ -14,7 +14,7 @@ import epaxos
 from epaxos.cli.health import show, show_without
 from epaxos.config import Address, Config, LeaderConfig, ReplicaConfig
 from epaxos.engine.reconfiguration import Reconfiguration
-from epaxos.observe.health import NO_MAJORITY, Health, Status, why_needed
+from epaxos.observe.health import NO_MAJORITY, PORT_FULL, Health, Status, why_needed
 from epaxos.protocols.interface import NEVER
 from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.shell.readiness import NEW_EPOCH_S
@@ -260,6 +260,45 @@ async def test_voters_of_the_first_release_count_beside_a_later_one(
         *first, later = statuses(cluster)
     found = [*({key: each[key] for key in ("name", "peers", "quorum", "detail")} for each in first), later]
     assert Health.of(found).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize(
+    "refusal",
+    [{"error": "WRONGPASS", "denied": True}, {"error": PORT_FULL, "running": True}, {"error": "?", "foreign": True}],
+    ids=["password", "full port", "other server"],
+)
+async def test_health_claims_no_outage_when_linked_voters_refuse_only_its_client(
+    autojump_clock: MockClock, make_config: MakeConfig, protocol: str, refusal: Status
+) -> None:
+    async with running(replace(make_config(3), protocol=protocol)) as cluster:
+        await trio.sleep(SETTLE_S)
+        found = [{"name": "CA", **refusal}, {"name": "VA", **refusal}, statuses(cluster)[2]]
+        assert await takes_writes(cluster) == ["CA", "IR", "VA"]
+    health = Health.of(found)
+    assert health.summary == "degraded: 1 of 3 ready, and whether writes succeed is unknown without an answer of CA VA"
+    assert health.faults["CA"].startswith(f"{refusal['error']}. Its peers have links to it")
+    assert ("cannot log in at VA," in why_needed(found, ["CA"])) == ("denied" in refusal)
+
+
+async def test_health_is_down_when_voters_are_silent_and_only_a_read_replica_refuses_the_login() -> None:
+    found = [{"name": "CA", "error": "no answer"}, {"name": "SG", "error": "?", "denied": True, "read_replica": True}]
+    assert Health.of(found).health == "down"
+
+
+async def test_members_shows_no_old_lag_for_a_removed_voter_that_joined_as_a_learner(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(make_config(3)) as cluster:
+        join(cluster, "SG")
+        await cluster.replicas["CA"].add_members("SG")
+        await trio.sleep(80)
+        await cluster.replicas["CA"].remove_members("SG")
+        for _ in range(200):
+            await trio.sleep(0.01)
+            (row,) = (each for each in cluster.replicas["SG"].members()["members"] if each["name"] == "SG")
+            assert (row["lag_us"] or 0) < 3_000_000
+        assert row["role"] != "voter"
 
 
 async def test_a_learner_that_refuses_the_login_is_not_called_silent(

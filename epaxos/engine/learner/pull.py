@@ -106,7 +106,9 @@ class PullClient:
         """The shortest wait for any source. It is longer while answers come late."""
 
     def enter(self) -> None:
-        """Begin an epoch."""
+        """Prepare for the next epoch. The one that ends is still current."""
+        if self._epoch_log.current.lane is not None:  # a voter has kept up by its protocol, so its last pull is stale
+            self.behind, self.current_us = 0, None
         self._request, self._due_us = None, 0
         self._through.clear()
 
