@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
-from epaxos.storage.damage import SpoiledKey, SpoiledRecord
+from epaxos.storage.damage import CorruptKey, SpoiledRecord
 from epaxos.storage.records import CHECKSUM_BYTES, unframe
 from epaxos.storage.wal_store import StoredRecords
 
@@ -27,7 +27,7 @@ class CombinedRecords:
         """As `LogView.get`."""
         try:
             return self._own.get(key)
-        except SpoiledKey:
+        except CorruptKey:
             raise
         except SpoiledRecord:
             return dict(self.scan(key, key + b"\0"))[key]

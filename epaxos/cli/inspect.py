@@ -45,7 +45,7 @@ class _Contents:
 
     def __init__(self, identity: Identity, log: LogView) -> None:
         epochs = [Configuration.founding(identity.protocol, identity.members)]
-        with suppress(StorageError):  # `read` or `rehearse` reports it
+        with suppress(StorageError):  # `read` or `dry_run` reports it
             epochs += [each.configuration for each in stored_epochs(log)]
         self.current = epochs[-1]
         """The last epoch that the replica entered. The identity has only what its first file said."""
@@ -57,13 +57,13 @@ class _Contents:
         """The last slot in the current epoch: of each lane, by the name of its replica, or of the one log."""
         self.refusals: list[str] = []
         """What would refuse a start, each with its remedy."""
-        self.spoiled: list[bytes] = []
+        self.corrupt: list[bytes] = []
         """The keys of the records that fail their checksums. A repaired one stays until compaction deletes it."""
 
     @property
     def damage(self) -> list[str]:
         """All that was found: first the refusals, then the records that they do not name."""
-        others = (key for key in self.spoiled if not any(repr(key) in each for each in self.refusals))
+        others = (key for key in self.corrupt if not any(repr(key) in each for each in self.refusals))
         return [*self.refusals, *(f"the record {key!r} fails its checksum" for key in others)]
 
     def check(self, path: Path, identity: Identity, store: StoredRecords) -> None:
@@ -92,14 +92,14 @@ class _Contents:
         try:
             unframe(key, framed)
         except SpoiledRecord:
-            self.spoiled.append(key)
+            self.corrupt.append(key)
             return
         id_ = self._view.place(rest) if epoch == self.current.epoch else None
         if id_ is not None:
             lane = self.current.names[id_.lane] if self._view.lanes else "log"
             self.last[lane] = max(self.last.get(lane, 0), id_.slot)
 
-    def rehearse(self, identity: Identity, log: LogView) -> None:
+    def dry_run(self, identity: Identity, log: LogView) -> None:
         """Read everything as a start does, through the decoders, with a machine that does nothing."""
         limits = LimitsConfig()
         founding = None if identity.joined else Configuration.founding(identity.protocol, identity.members)
@@ -133,8 +133,8 @@ def run(path: Path, *, verify: bool, console: Console) -> int:
             contents = _Contents(identity, store)
             contents.check(path, identity, store)
             contents.read(store)
-            if (verify or contents.spoiled) and not contents.refusals:
-                contents.rehearse(identity, store)
+            if (verify or contents.corrupt) and not contents.refusals:
+                contents.dry_run(identity, store)
         finally:
             store.close()
     damage = contents.damage

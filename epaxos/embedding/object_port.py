@@ -47,7 +47,7 @@ _GRACE_S: Final = 1.0
 """The port gives up this much later than the engine, which alone knows whether a command was proposed."""
 
 
-class Callee(Interface):
+class Handler(Interface):
     """Makes one attempt at the call of a client, and returns the reply."""
 
     @property
@@ -61,19 +61,19 @@ class Callee(Interface):
         """Propose a call in the client's session."""
 
 
-class ObjectCallee(NamedTuple):
-    """The `Callee` of a replicated object."""
+class ObjectHandler(NamedTuple):
+    """The `Handler` of a replicated object."""
 
     replica: Replica
     caller: Caller
 
     async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
-        """As `Callee.read`."""
+        """As `Handler.read`."""
         call, keys = _own(self.caller, call, signature, writes=False)
         return await self.caller.read_once([call], keys, stale=stale)
 
     async def write(self, call: bytes, signature: bytes, session: Session, number: int) -> bytes:
-        """As `Callee.write`."""
+        """As `Handler.write`."""
         return await self.caller.write_once(session, number, *_own(self.caller, call, signature, writes=True))
 
 
@@ -103,7 +103,7 @@ class ObjectPort:
     """Answers the clients of one replica, through all of its incarnations."""
 
     def __init__(self) -> None:
-        self.callee: Callee | None = None
+        self.handler: Handler | None = None
         """None before the replica's block has begun, and from the beginning of its stop."""
 
     def takes(self, args: list[bytes]) -> bool:
@@ -117,10 +117,10 @@ class ObjectPort:
         if args[0] == b"EPAXOS" and not user.is_free:
             return no_permission(user, "write")
         try:
-            if self.callee is None:
+            if self.handler is None:
                 raise Rejected("closed", "the replica is starting or stopping")
-            with trio.move_on_after(self.callee.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
-                return await _answer(self.callee, args)
+            with trio.move_on_after(self.handler.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
+                return await _answer(self.handler, args)
             raise Unknown("no result in time")
         except NoEffect as error:
             return _error(NO_EFFECT, error)
@@ -132,8 +132,8 @@ class ObjectPort:
             return _error("ERR", error)
 
 
-async def _answer(callee: Callee, args: list[bytes]) -> bytes:
-    replica = callee.replica
+async def _answer(handler: Handler, args: list[bytes]) -> bytes:
+    replica = handler.replica
     match args:
         case [b"EPAXOS", b"SESSION", b"OPEN"]:
             async with replica.session(close=False) as session:
@@ -144,9 +144,9 @@ async def _answer(callee: Callee, args: list[bytes]) -> bytes:
         case [b"EPAXOS", b"CALL", handle, number, floor, b"INVOKE", call, signature, b"write"]:
             last = check_number(int(floor), first=0)
             session = Session(replica.dispatcher, SessionId.parse(handle.decode()), last=last, fifo=False)
-            return _bulk(await callee.write(call, signature, session, check_number(int(number))))
+            return _bulk(await handler.write(call, signature, session, check_number(int(number))))
         case [b"INVOKE", call, signature, b"read" | b"stale" as kind]:
-            return _bulk(await callee.read(call, signature, stale=kind == b"stale"))
+            return _bulk(await handler.read(call, signature, stale=kind == b"stale"))
         case [b"INVOKE", b"WAIT", seen]:
             return _bulk(await await_change(replica.dispatcher.running, seen))
         case [b"EXISTS", _]:  # the probes of `client/failover.py`

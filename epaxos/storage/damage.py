@@ -28,11 +28,11 @@ class SpoiledRecord(StorageError):
     """The length of the prefix of `key` that the view which was scanned does not show."""
 
 
-class SpoiledPart(SpoiledRecord):
+class CorruptPart(SpoiledRecord):
     """A part of a snapshot fails its checksum. It holds no vote, so a replica that does not need it can go on."""
 
 
-class SpoiledKey(SpoiledRecord):
+class CorruptKey(SpoiledRecord):
     """The key of a record is damaged. LMDB orders its pages by keys, so a read may miss that record, or those near it.
 
     `key` is the key that was asked for, or in a scan the one under which the record was written.
@@ -50,12 +50,12 @@ def is_spoiled(records: _Records, key: bytes) -> bool:
 
 def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
     """As `scan_keys`, for a range that is to be deleted. It ends at a damaged key, and the rest stays on the disk."""
-    with suppress(SpoiledKey):
+    with suppress(CorruptKey):
         yield from scan_keys(records, first, last)
 
 
 def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield the key and the size of each record in a range, also if its value is damaged. Raises SpoiledKey.
+    """Yield the key and the size of each record in a range, also if its value is damaged. Raises CorruptKey.
 
     The write-ahead log may have replaced or deleted a damaged record of the table, and may hold newer keys just before
     it, which the failed scan has not reached. So both are looked up again.
@@ -66,14 +66,14 @@ def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[by
                 yield key, len(value)
                 first = key + b"\0"
             return
-        except SpoiledKey:
+        except CorruptKey:
             raise
         except SpoiledRecord as error:
-            spoiled = error.key[error.hidden_bytes :]
-        yield from ((key, len(value)) for key, value in records.scan(first, spoiled))
-        if is_spoiled(records, spoiled) or records.get(spoiled) is not None:
-            yield spoiled, 0
-        first = spoiled + b"\0"
+            corrupt = error.key[error.hidden_bytes :]
+        yield from ((key, len(value)) for key, value in records.scan(first, corrupt))
+        if is_spoiled(records, corrupt) or records.get(corrupt) is not None:
+            yield corrupt, 0
+        first = corrupt + b"\0"
 
 
 def damaged(what: str) -> StorageError:

@@ -19,7 +19,7 @@ from typing import Final
 from epaxos.errors import StorageError
 from epaxos.storage.damage import is_spoiled
 from epaxos.storage.interface import Store, WriteBatch
-from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, spoiled
+from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, corrupt_record_error
 from epaxos.storage.stages import POSITION, Stages
 from epaxos.storage.wal import COPIES, Placed, Position, Records, Wal, unapplied
 
@@ -254,5 +254,5 @@ class MemoryDisk(Store):
 
 def _sound(key: bytes, value: bytes) -> bytes:
     if value is _DAMAGED:
-        raise spoiled(key)
+        raise corrupt_record_error(key)
     return value

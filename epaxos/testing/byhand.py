@@ -42,9 +42,9 @@ from epaxos.protocols.interface import (
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.storage.interface import BatchSeq
 from epaxos.storage.memory import MemoryDisk
+from epaxos.testing.corruption import CorruptLog, Flaw, Flaws, lose_cache, overwrite
 from epaxos.testing.invariants.probes import WatchedExecutor
 from epaxos.testing.sim.forks import Forks
-from epaxos.testing.spoiling import Flaw, Flaws, SpoiledLog, lose_cache, overwrite
 
 SECRET: Final = bytes(range(16))
 """The secret of every simulated cluster."""
@@ -237,7 +237,7 @@ class ByHand:
             build=watched,
             machine=self.lend_machine(i, incarnation, machine),
             database=_LostDatabase() if self._has_databases else None,
-            log=SpoiledLog(disk, self.flaws[i]),
+            log=CorruptLog(disk, self.flaws[i]),
             limits=self.limits,
             secret=SECRET,
             ignore_snapshot=self.ignores_snapshot[i],

@@ -12,7 +12,7 @@ from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import Timer
 from epaxos.storage.interface import FreeSpace
-from epaxos.testing.spoiling import Flaw
+from epaxos.testing.corruption import Flaw
 
 
 class Submit(NamedTuple):
@@ -93,7 +93,7 @@ class DiskSpace(NamedTuple):
         return FreeSpace(self.megabytes * 10**6, 1 << 36, 1 << 36)
 
 
-class Spoil(NamedTuple):
+class Corrupt(NamedTuple):
     """The record of `key` at `site` has this flaw from now on, or none."""
 
     site: ReplicaId
@@ -213,7 +213,7 @@ Event = (
     | Sync
     | DiskBehind
     | DiskSpace
-    | Spoil
+    | Corrupt
     | Find
     | EndScrub
     | Crash

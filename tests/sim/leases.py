@@ -128,7 +128,7 @@ class Leased(VirtualBench):
         """Let only these types of messages reach C."""
         self.drops = lambda source, peer, kind: peer == C and kind not in hears
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Lose no more messages."""
         self.drops = lambda source, peer, kind: False
 
@@ -140,8 +140,8 @@ class Leased(VirtualBench):
 
     def join(self, one: int, other: int) -> None:
         """Mend a link that was cut."""
-        self.network.mend(one, other)
-        self.network.mend(other, one)
+        self.network.uncut(one, other)
+        self.network.uncut(other, one)
         self.connect(self.nodes[one], self.nodes[other])
 
     def change(self, leases: LeaseTable | None, site: int = A, waiter: Waiter = NO_CLIENT) -> None:

@@ -57,7 +57,7 @@ def test_eighty_seeds_of_the_mix_reach_every_fault_and_most_transitions() -> Non
     summary = summed(list(run_seeds(range(1_011, 1_091))))
     assert summary.violations == [] and summary.undecided == 0
     assert summary.recoveries >= summary.seeds / 2, "seeds without recoveries prove little"
-    assert set(summary.struck) == {kind for kind in KINDS if kind in faults.STRIKING}
+    assert set(summary.struck) == {kind for kind in KINDS if kind in faults.INJECTED}
     missed = summary.never_visited()
     assert len([cell for cell in missed["epaxos"] if not is_rare(cell)]) <= 3
     assert all(len(missed[name]) < 0.6 * len(spec.view().cells) for name, spec in PROTOCOLS.items())
@@ -119,9 +119,9 @@ def test_a_start_reads_no_damaged_result_of_the_compacted_log() -> None:
 
 def test_no_excuse_hides_the_stall_that_a_borrowed_decision_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     odds = {"damage": 1, "damaged_key": 0.1, "decay": 0.3, "freeze": 0.5, "again": 0.3, "members": 0.2, "protocol": 0.1}
-    strike = Damage.strike
+    inject = Damage.inject
     monkeypatch.setattr(faults, "_APART", faults._APART | odds)
-    monkeypatch.setattr(Damage, "strike", lambda self, node: [strike(self, node) for _ in range(4)])
+    monkeypatch.setattr(Damage, "inject", lambda self, node: [inject(self, node) for _ in range(4)])
     assert run_seed(900_023, n=3).violations == ()
     monkeypatch.setattr(State, "borrow", Mock())
     assert "is not served while a majority runs" in run_seed(900_023, n=3).violations[0]
@@ -152,7 +152,7 @@ def test_swarms_differ_and_reach_every_kind() -> None:
     assert {kind for swarm in swarms for kind in swarm.kinds} == set(KINDS)
     assert {len(swarm.kinds) for swarm in swarms} >= set(range(KINDS_MIN + 1, len(KINDS) * 2 // 3))
     assert {swarm.limits.window for swarm in swarms} >= {1, 1024}
-    assert all(list(swarm.strikes) == sorted(swarm.strikes) for swarm in swarms)
+    assert all(list(swarm.fault_schedule) == sorted(swarm.fault_schedule) for swarm in swarms)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -162,7 +162,7 @@ def test_leaving_out_a_kind_leaves_the_others_as_they_were(seed: int) -> None:
     for kind in set(whole.kinds) - faults.CHANGES - {faults.DATABASE, faults.DAMAGE}:
         less = draw(Forks(seed), 5, frozenset({kind}))
         assert less.kinds == tuple(other for other in whole.kinds if other != kind)
-        assert less.strikes == tuple(strike for strike in whole.strikes if strike.kind != kind)
+        assert less.fault_schedule == tuple(fault for fault in whole.fault_schedule if fault.kind != kind)
         assert (less.fault_us, less.retry_us) == (whole.fault_us, whole.retry_us)
         assert less.limits == whole.limits or kind == faults.SMALL_LIMITS
 

@@ -97,7 +97,7 @@ class Descriptor:
 
 
 @dataclass
-class Strike:
+class Fault:
     """A fault that waits for the call with this number, among those of a kind."""
 
     fault: str
@@ -112,7 +112,7 @@ class Disk:
     """The files below `root`. Only one disk exists at a time."""
 
     def __init__(self, root: Path, rng: Random, story: list[str]) -> None:
-        self.strike: Strike | None = None
+        self.strike: Fault | None = None
         self.free_bytes = 1 << 40
         self.is_full = False
         self.is_dead = False

@@ -32,7 +32,7 @@ from epaxos.storage.stages import POSITION
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords, WalStore
 from tests.support.pairs import Pairs
-from tests.sweep.disk import CRASHES, FAULTS, Disk, Strike
+from tests.sweep.disk import CRASHES, FAULTS, Disk, Fault
 from tests.sweep.model import NEWEST, RINGS, THRESHOLDS, Model
 from tests.watchdog import note_progress, watched
 
@@ -69,7 +69,7 @@ class Life:
         self._has_lost_writes = False
         self._descriptors = len(os.listdir("/proc/self/fd"))
 
-    def start(self, ring: int, worker: str, strike: Strike | None = None) -> None:
+    def start(self, ring: int, worker: str, strike: Fault | None = None) -> None:
         """Open the directory, and check what it holds. Raises StorageError."""
         self._story.append(f"start with {strike}")
         older_log, self.disk.strike = self.disk.read(self._log), strike
@@ -92,7 +92,7 @@ class Life:
         assert self.model.met.items() <= self._peers.met.items(), "a peer is forgotten"
         self.model.announced.append(self._history.seen(self.store.reached))
 
-    def struck_start(self, ring: int, worker: str, strike: Strike) -> None:
+    def struck_start(self, ring: int, worker: str, strike: Fault) -> None:
         try:
             self.start(ring, worker, strike)
         except StorageError:
@@ -104,7 +104,7 @@ class Life:
             assert strike.fault == "interrupted" or not strike.call.startswith("sync"), "a failed sync was ignored"
             self.stop("power cut")
 
-    def work(self, case: dict, strike: Strike | None) -> None:
+    def work(self, case: dict, strike: Fault | None) -> None:
         """Write groups of batches until the strike has come, and the store has coped with it."""
         self.disk.strike = strike
         for group in range(20):
@@ -121,7 +121,7 @@ class Life:
             self._write_group(case, is_sized=False, waits=False)
             self._while(lambda: self.disk.refusals[strike.call.split()[1]] < 2, retries=True)
 
-    def go_on(self, strike: Strike) -> None:
+    def go_on(self, strike: Fault) -> None:
         """Free space, and assert that the store catches up or has failed, as that fault demands."""
         self._story.append("goes on")
         self.disk.is_full = False
@@ -146,7 +146,7 @@ class Life:
         self.stop("close")
         assert may_fail or store.failure is None, store.failure
 
-    def stop(self, how: str, strike: Strike | None = None) -> None:
+    def stop(self, how: str, strike: Fault | None = None) -> None:
         self._story.append(f"{how} with {self.model.durable} of {len(self.model.states) - 1} batches acknowledged")
         self._note(self.disk.strike)
         self.disk.strike = strike
@@ -275,7 +275,7 @@ class Life:
             os.eventfd_read(self.disk.struck_fd)
         self.model.acknowledge(self.store.acknowledge())
 
-    def _note(self, strike: Strike | None) -> None:
+    def _note(self, strike: Fault | None) -> None:
         if strike is not None and strike.fault == "error" and strike.call in ("sync log", "sync data.mdb"):
             self._has_lost_writes = True
 
@@ -373,16 +373,16 @@ class Sweep:
         self._life = None
         self.story.clear()
 
-    def _strike_work(self, case: dict) -> Strike:
+    def _strike_work(self, case: dict) -> Fault:
         if case["call"] == "identity":
             calls = ("write identity.new", "open identity.new", "sync identity.new", "rename identity.new", "sync data")
-            return Strike(case["fault"], 1, calls[0] if case["fault"] == "interrupted" else self._rng.choice(calls))
-        return Strike(case["fault"], self._rng.randint(1, 3 if case["call"].startswith("sync") else 8), case["call"])
+            return Fault(case["fault"], 1, calls[0] if case["fault"] == "interrupted" else self._rng.choice(calls))
+        return Fault(case["fault"], self._rng.randint(1, 3 if case["call"].startswith("sync") else 8), case["call"])
 
     @contextlib.contextmanager
     def _next(self, step: str, fault: str):
         self._numbers[step, fault] += 1
-        yield (strike := Strike(fault, self._numbers[step, fault]))
+        yield (strike := Fault(fault, self._numbers[step, fault]))
         if not strike.call:
             self.calls[step, fault] = max(self.calls.get((step, fault), 0), self._numbers.pop((step, fault)) - 1)
 

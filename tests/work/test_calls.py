@@ -48,7 +48,7 @@ async def worker(autojump_clock, make_config):
         replica = cluster.replicas["CA"]
         await epaxos.sql(replica).execute("CREATE TABLE t (n)")
         replica.machine.port = ObjectPort()
-        replica.machine.port.callee = CALLERS[replica]
+        replica.machine.port.handler = CALLERS[replica]
         ours, theirs = memory_stream_pair()
         nursery.start_soon(AdminPort(replica.dispatcher.driver, is_embedded=True).serve, theirs)
         yield replica, ours

@@ -144,7 +144,7 @@ def randomkey(call: Call) -> bytes:
     """Get a random key."""
     store, size = call.store, len(call.store.values)
     for _ in range(_TRIES if size else 0):
-        (key,) = store.values.order.at([store.dice.below(size)])
+        (key,) = store.values.order.at([store.random.below(size)])
         if not store.has_ended(key):
             return call.bulk(key)
     return call.bulk(first_live(call))

@@ -88,7 +88,7 @@ def _reply(call: Call, chosen: list[bytes]) -> bytes:
 
 def _choose(call: Call, members: Members[V], count: int) -> list[bytes]:
     """Return up to `count` distinct members, or exactly `-count` that may repeat."""
-    size, below = len(members), call.store.dice.below
+    size, below = len(members), call.store.random.below
     if count >= size or not size:
         call.budget.work(size)
         return members.at(range(size))

@@ -92,7 +92,7 @@ class SortedSet:
         block = self._own(at)
         block.insert(bisect_left(block, item), item)
         if len(block) > BLOCK:
-            self._mend(at)
+            self._rebalance(at)
 
     def remove(self, member: bytes) -> bool:
         """Remove `member`. Return False if it is not here."""
@@ -107,7 +107,7 @@ class SortedSet:
         block = self._own(at)
         del block[bisect_left(block, item)]
         if len(block) < LEAST:
-            self._mend(at)
+            self._rebalance(at)
 
     def take(self, ranks: range) -> list[Item]:
         """Remove the members with these ranks and return them, in the order of `ranks`."""
@@ -121,10 +121,10 @@ class SortedSet:
             del self._own(first)[start : stop + 1]
         else:
             self._blocks[first : last + 1] = [self._blocks[first][:start] + self._blocks[last][stop + 1 :]]
-        self._mend(first)
+        self._rebalance(first)
         return gone
 
-    def _mend(self, at: int) -> None:
+    def _rebalance(self, at: int) -> None:
         """Bring the block at this place back to a sound length."""
         if len(self._blocks[at]) < LEAST and len(self._blocks) > 1:
             at = max(at - 1, 0)

@@ -76,7 +76,7 @@ class Host:
 
     def seed(self) -> int:
         """Return a seed for `math.random`: another for each run, and the same at every replica."""
-        return self._store.dice.below(1 << 64)
+        return self._store.random.below(1 << 64)
 
     def undo(self) -> None:
         """Take back all changes."""

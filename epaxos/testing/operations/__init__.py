@@ -9,7 +9,7 @@ A seed draws a cluster, its features and a few steps. Everything runs in one thr
 | `network`, `connection`, `agenda` | the virtual TCP between them |
 | `ledger`, `cluster`, `world` | the model: what each command reported, and what is broken |
 | `changes`, `leases`, `backups`, `keys`, `health` | the commands of the operator, with the checks of their reports |
-| `mishaps`, `accidents`, `divergence`, `findings` | the faults and mistakes, with their remedies |
+| `faults`, `accidents`, `divergence`, `findings` | the faults and mistakes, with their remedies |
 | `neighbours` | clients and links that misbehave at one site |
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |
 """

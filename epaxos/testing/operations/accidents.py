@@ -9,8 +9,8 @@ from functools import partial
 import trio
 
 from epaxos.storage.interface import WriteBatch
+from epaxos.testing.operations.faults import break_links, hang_disk
 from epaxos.testing.operations.hosts import Host, Process
-from epaxos.testing.operations.mishaps import break_links, hang_disk
 from epaxos.testing.operations.world import World
 
 
@@ -35,8 +35,8 @@ class _Accident(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         self._steps -= 1
         if not self._steps:
-            strike = self._world.rng.choices([World.kill, break_links, hang_disk, self._kill_commands], (4, 4, 1, 1))[0]
-            strike(self._world, self._victim)
+            inject = self._world.rng.choices([World.kill, break_links, hang_disk, self._kill_commands], (4, 4, 1, 1))[0]
+            inject(self._world, self._victim)
 
     def _kill_commands(self, world: World, victim: Host) -> None:
         for command in self._commands:

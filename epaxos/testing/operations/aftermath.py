@@ -11,7 +11,7 @@ import trio
 from epaxos.client.link import encode
 from epaxos.errors import EpaxosError
 from epaxos.terminal.console import EXIT_DONE
-from epaxos.testing.operations import backups, changes, findings, health, keys, leases, mishaps
+from epaxos.testing.operations import backups, changes, faults, findings, health, keys, leases
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import READ, Violation
 from epaxos.testing.operations.world import PASSWORD, WITHIN_S, Feature, World
@@ -30,14 +30,14 @@ async def finish(world: World) -> None:
         await world.stop(*cluster.hosts)
         await backups.recover(world, cluster.hosts)
         return
-    await mishaps.repair(world)
-    await mishaps.undo_where_advised(world)
+    await faults.repair(world)
+    await faults.undo_where_advised(world)
     await world.must(world.server, "a repaired cluster does not serve")
     await world.must(partial(_is_settled, world), "a repaired cluster cannot be settled")
     for host in cluster.voters:
         await world.must(partial(_has_all, world, host), f"a voter of a repaired cluster does not serve: {host}")
     world.is_calm = True
-    if not world.is_sound and changes.waiting_learners(world):
+    if not world.is_healthy and changes.waiting_learners(world):
         await changes.replace(world)
     await leases.compare(world)
     if Feature.OBJECT not in world.features:
@@ -45,7 +45,7 @@ async def finish(world: World) -> None:
             await world.must(partial(_is_fresh, world, host), f"the age of stale reads stays unknown or high: {host}")
         for name, (_, password) in world.users.items():
             await findings.check_login(world, world.rng.choice(cluster.voters), name, password)
-    if world.is_sound:
+    if world.is_healthy:
         await _must_agree(world)
         await leases.must_be_local(world)
         if Feature.ROUNDS in world.features and len(cluster.voters) > 1:

@@ -14,7 +14,7 @@ import trio
 from epaxos.config import Config
 from epaxos.protocols.registry import drawn
 from epaxos.terminal.console import EXIT_DONE
-from epaxos.testing.operations import mishaps, objects
+from epaxos.testing.operations import faults, objects
 from epaxos.testing.operations.accidents import accident
 from epaxos.testing.operations.cluster import Cluster
 from epaxos.testing.operations.hosts import Host, Process
@@ -25,7 +25,7 @@ from epaxos.testing.operations.world import FILE, Feature, World
 async def back_up(world: World) -> None:
     """Take a backup from any replica or a certain one, into a new file, over an old one or through a link."""
     cluster, rng, has_accident = world.cluster, world.rng, world.has_accident(0.25)
-    is_due = world.is_sound and not has_accident and all([await world.writes(host) for host in cluster.voters])
+    is_due = world.is_healthy and not has_accident and all([await world.writes(host) for host in cluster.voters])
     path = name = world.new_path("backup")
     if cluster.backup is not None and rng.random() < 0.5:
         path.write_bytes(cluster.backup.read_bytes())
@@ -72,7 +72,7 @@ async def disaster(world: World) -> None:
     """Lose some disks, recover from the others, and restore the result."""
     cluster = world.cluster
     await world.stop(*cluster.hosts)
-    world.mend(world.troubles)
+    world.heal(world.troubles)
     lost = world.rng.sample(cluster.hosts, world.rng.randrange(len(cluster.hosts)))
     left = [host for host in cluster.hosts if host not in lost]
     for host in lost:
@@ -139,7 +139,7 @@ async def restore(world: World) -> None:
     if not world.backups:
         return
     old, (path, items) = world.cluster, world.backups[-1]
-    world.mend(world.troubles)
+    world.heal(world.troubles)
     world.protocol = world.rng.choice(drawn())
     hosts = (world.rng.random() < 0.6 and old.voters) or [world.new_host() for _ in range(world.rng.choice([1, 3]))]
     first, data = world.rng.choice(hosts), world.new_path("restored")
@@ -165,7 +165,7 @@ async def restore(world: World) -> None:
         for host in hosts:
             world.start(host)
         await trio.sleep(1)
-    await mishaps.repair(world)
+    await faults.repair(world)
     for host in hosts:
         await world.must(partial(world.writes, host), f"a restored cluster does not serve: at {host}")
     cluster.begin(world.protocol)

@@ -15,7 +15,7 @@ from epaxos.config import Config
 from epaxos.membership.plan import Plan
 from epaxos.protocols.registry import drawn, spec_of
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
-from epaxos.testing.operations import mishaps
+from epaxos.testing.operations import faults
 from epaxos.testing.operations.accidents import accident
 from epaxos.testing.operations.hosts import Host, Process
 from epaxos.testing.operations.ledger import TIMEOUT_S, Violation
@@ -77,7 +77,7 @@ async def switch(world: World) -> None:
 async def race(world: World) -> None:
     """Let two operators change a sound cluster at once. The outcomes must be those of one order or the other."""
     cluster, rng = world.cluster, world.rng
-    if not world.is_sound:
+    if not world.is_healthy:
         return
     names = rng.choices(cluster.names, k=2 if len(cluster.names) > 2 else len(cluster.names) - 1)
     lines = [(Plan(remove=(name,)), ["members", "remove", name]) for name in names]
@@ -152,7 +152,7 @@ def _start_learner(world: World, name: str = "") -> Host:
     """Start a learner on a new host, which is sometimes unhealthy."""
     host = _set_up(world, name, "--join")
     if world.rng.random() < 0.3:
-        world.rng.choice([*mishaps.FAULTS, _take_client_port, _forget_password])(world, host)
+        world.rng.choice([*faults.FAULTS, _take_client_port, _forget_password])(world, host)
     world.start(host)
     return host
 
@@ -179,7 +179,7 @@ async def _change(
         await trio.sleep(world.rng.choice([0, 0.5]))
     await world.let_notice()
     served = await world.server() is not None and not has_accident
-    is_due = served and world.is_sound and is_new
+    is_due = served and world.is_healthy and is_new
     if plan != Plan() and world.rng.random() < _DRY_RUNS:
         await world.run(*words, "--dry-run")  # the next table of the members shows whether it has changed anything
         return
@@ -220,12 +220,12 @@ async def _after(world: World, promoted: Sequence[Host], removed: Sequence[str])
     """Check the new voters, and mostly switch off the removed ones."""
     cluster = world.cluster
     for host in promoted:
-        if faults := [each for each in world.troubles_of(host) if each.kind in _UNFIT]:
-            raise Violation(f"an unhealthy learner was promoted: {faults[0]}")
-        if world.is_sound:
+        if unfit := [each for each in world.troubles_of(host) if each.kind in _UNFIT]:
+            raise Violation(f"an unhealthy learner was promoted: {unfit[0]}")
+        if world.is_healthy:
             await world.must(partial(world.writes, host), f"a new voter does not serve: {host}")
     for host in [host for host in cluster.hosts if host.name in removed and host not in cluster.voters]:
         if world.rng.random() < 0.8:
             await world.stop(host)
-            world.mend(world.troubles_of(host))
+            world.heal(world.troubles_of(host))
             cluster.hosts.remove(host)

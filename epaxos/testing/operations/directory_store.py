@@ -16,7 +16,7 @@ import lmdb
 from epaxos.storage.crash_recovery import commit_all
 from epaxos.storage.interface import BatchSeq, WriteBatch
 from epaxos.storage.memory import MemoryDisk
-from epaxos.storage.records import END_OF_KEYS, spoiled
+from epaxos.storage.records import END_OF_KEYS, corrupt_record_error
 from epaxos.storage.stages import POSITION
 from epaxos.storage.wal import Position
 from epaxos.storage.wal_store import StoredRecords
@@ -47,14 +47,14 @@ class DirectoryStore(VirtualStore):
     def get(self, key: bytes) -> bytes | None:
         """As `Store.get`."""
         if key in self._process.host.rotten:
-            raise spoiled(key)
+            raise corrupt_record_error(key)
         return super().get(key)
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `Store.scan`."""
         for key, value in super().scan(first, last):
             if key in self._process.host.rotten:
-                raise spoiled(key)
+                raise corrupt_record_error(key)
             yield key, value
 
     def write(self, batch: WriteBatch) -> None:

@@ -10,7 +10,7 @@ from epaxos.kv.parse import items
 from epaxos.kv.parse.commands import plan
 from epaxos.packing import SECRET_BYTES, pack_commands
 from epaxos.terminal.console import EXIT_DONE
-from epaxos.testing.operations import backups, mishaps
+from epaxos.testing.operations import backups, faults
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import DAMAGE, Violation
 from epaxos.testing.operations.world import Feature, World
@@ -19,7 +19,7 @@ from epaxos.testing.operations.world import Feature, World
 async def damage(world: World) -> None:
     """Change the state of one voter. Its peers outvote it, unless only one of them runs."""
     cluster = world.cluster
-    if not world.is_sound or len(cluster.voters) < 2 or Feature.OBJECT in world.features:
+    if not world.is_healthy or len(cluster.voters) < 2 or Feature.OBJECT in world.features:
         return
     for each in cluster.voters:
         await world.must(partial(world.writes, each), f"a voter of a sound cluster does not serve: {each}")
@@ -29,7 +29,7 @@ async def damage(world: World) -> None:
     _add_key(world, host)
 
     async def is_noticed() -> bool:
-        await mishaps.checkpoint(world)
+        await faults.checkpoint(world)
         return not host.is_running or (host.replica is not None and "states_differ" in host.replica.stderr.getvalue())
 
     await world.must(is_noticed, f"a damaged state is not noticed: at {host}")
@@ -41,7 +41,7 @@ async def damage(world: World) -> None:
     await world.stop(host)
     if (command := await world.run("reset-state", host.data, "--force")).code != EXIT_DONE:
         raise Violation(f"a damaged state cannot be reset: {command.last_words}")
-    await mishaps.repair(world)
+    await faults.repair(world)
     await world.must(partial(world.writes, host), f"a replica does not come back after a reset: {host}")
     command = await world.run("do", "EXISTS", DAMAGE, "--config", host.file, "--at", host.name)
     if command.code == EXIT_DONE and command.result:

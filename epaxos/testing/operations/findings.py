@@ -14,7 +14,7 @@ from epaxos.engine.snapshot.store import MANIFESTS, part_key, read_manifests
 from epaxos.errors import EpaxosError
 from epaxos.runtime import system
 from epaxos.terminal.console import EXIT_DONE
-from epaxos.testing.operations import mishaps
+from epaxos.testing.operations import faults
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import CONNECTIONS, FILE, Feature, World
@@ -24,9 +24,9 @@ _REPAIR_S: Final = 180
 """The bound on a repair. The pin of an abandoned backup keeps the damaged snapshot for a minute."""
 
 
-async def _sound_voter(world: World) -> Host | None:
+async def _healthy_voter(world: World) -> Host | None:
     """Return a voter, once all of a sound cluster serve."""
-    if not world.is_sound:
+    if not world.is_healthy:
         return None
     for host in world.cluster.voters:
         await world.must(partial(world.writes, host), f"a voter of a sound cluster does not serve: {host}")
@@ -48,9 +48,9 @@ async def _must_forget(world: World, host: Host, fault: str, remedy: str) -> Non
 
 async def rot(world: World) -> None:
     """Damage the snapshots on one disk, and let a backup meet that. The replica must repair them, and not stop."""
-    if len(world.cluster.voters) < 2 or (host := await _sound_voter(world)) is None:
+    if len(world.cluster.voters) < 2 or (host := await _healthy_voter(world)) is None:
         return
-    await mishaps.checkpoint(world)
+    await faults.checkpoint(world)
     assert host.replica is not None and host.replica.store is not None
     if not host.is_running or (manifests := host.replica.store.get(MANIFESTS)) is None:
         return
@@ -78,7 +78,7 @@ async def rot(world: World) -> None:
 
 async def fill_port(world: World) -> None:
     """Let idle connections take all places of a client port."""
-    if Feature.OBJECT in world.features or (host := await _sound_voter(world)) is None:
+    if Feature.OBJECT in world.features or (host := await _healthy_voter(world)) is None:
         return
     world.tell(f"idle connections fill the port of {host}")
     async with AsyncExitStack() as stack:
@@ -91,7 +91,7 @@ async def fill_port(world: World) -> None:
 
 async def break_reload(world: World) -> None:
     """Reload a file that names a missing password, and then the right one."""
-    if Feature.OBJECT in world.features or (host := await _sound_voter(world)) is None:
+    if Feature.OBJECT in world.features or (host := await _healthy_voter(world)) is None:
         return
     right = host.file.read_text()
     wrong = world.rng.choice(['[[user]]\nname = "new"\nrole = "read"\npassword = { file = "missing" }\n', "[[user\n"])

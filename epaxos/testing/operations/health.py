@@ -8,8 +8,8 @@ import trio
 
 from epaxos.config import Config
 from epaxos.terminal.console import EXIT_DONE
+from epaxos.testing.operations.faults import start_again
 from epaxos.testing.operations.ledger import Violation
-from epaxos.testing.operations.mishaps import start_again
 from epaxos.testing.operations.world import FILE, WITHIN_S, World
 
 _HARMLESS: Final = ("slow links", "slow disk", "half-open link", "hung disk", "wrong clock")
@@ -36,7 +36,7 @@ async def _contradiction(world: World) -> str:
             return f"health promises a write that fails: at {host}"
     if command.code == EXIT_DONE:
         return await _why_not_green(world)
-    if world.is_sound and all(host.is_running for host in cluster.hosts):
+    if world.is_healthy and all(host.is_running for host in cluster.hosts):
         if not world.is_calm and all("read lease" in fault for fault in command.result["faults"].values()):
             return ""  # a holder may take a minute to return
         return f"health is not green in a sound cluster: {command.result}"
@@ -77,7 +77,7 @@ async def restart_if_allowed(world: World) -> None:
         return (await world.run("health", "--without", host.name)).code == EXIT_DONE
 
     await world.let_notice()
-    if world.is_sound and cluster.has_quorum(each for each in cluster.voters if each is not host):
+    if world.is_healthy and cluster.has_quorum(each for each in cluster.voters if each is not host):
         await world.must(is_allowed, f"health forbids a harmless stop: of {host}")
     elif not await is_allowed():
         return

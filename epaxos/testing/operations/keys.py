@@ -132,7 +132,7 @@ async def _restore(world: World, host: Host, shelf: Shelf, saved: dict[str, Entr
         await compare(client, shelf, "after a dry run")
     command = await world.run(*words)
     if not _has_report(command):
-        if world.is_sound:
+        if world.is_healthy:
             raise Violation(f"a sound cluster takes no keys back: {command.last_words}")
         return False
     report, found = command.result, await _look(client, shelf)

@@ -38,7 +38,7 @@ async def change(world: World, *, is_first: bool = False) -> None:
     is_removal, is_dry = prefix in cluster.tables[0] and rng.random() < 0.5, not is_first and rng.random() < 0.15
     words = ["remove", prefix] if is_removal else ["add", prefix, *(("--at", ",".join(holders)) if holders else ())]
     words += ["--lease-ms", "400"] * (not is_removal and rng.random() < 0.6)  # such a leaseholder returns sooner
-    is_due = world.is_sound and not has_accident and all([await world.writes(host) for host in cluster.voters])
+    is_due = world.is_healthy and not has_accident and all([await world.writes(host) for host in cluster.voters])
     commands: list[Process] = []
     with accident(world, commands) if has_accident else nullcontext():
         command = await world.run("local-reads", *words, *["--dry-run"] * is_dry, on=commands.append)
@@ -49,7 +49,7 @@ async def change(world: World, *, is_first: bool = False) -> None:
     others = [{name: held for name, held in table.items() if name != prefix} for table in cluster.tables]
     following = [table if is_removal else table | {prefix: holders} for table in others]
     cluster.tables = following if command.code == EXIT_DONE else [*cluster.tables, *following]
-    if command.code == EXIT_DONE and world.is_sound:
+    if command.code == EXIT_DONE and world.is_healthy:
         _confirm(world, command.result)
 
 
@@ -100,7 +100,7 @@ async def must_be_local(world: World) -> None:
 async def freeze_holder(world: World) -> None:
     """Freeze a voter and cut it off while the others write. Then thaw it, and read there before its links return."""
     cluster, rng = world.cluster, world.rng
-    if not world.is_sound or Feature.LOCAL_READS not in world.features:
+    if not world.is_healthy or Feature.LOCAL_READS not in world.features:
         return
     host = rng.choice(cluster.voters)
     others = [each for each in cluster.hosts if each is not host]
@@ -119,6 +119,6 @@ async def freeze_holder(world: World) -> None:
         await read()
     await trio.sleep_until(host.frozen_until_us / 1e6)
     for other in others:
-        world.network.mend(host, other)
+        world.network.heal(host, other)
     for voter in cluster.voters:
         await world.must(partial(world.writes, voter), f"a voter does not serve after a thaw: {voter}")

@@ -155,7 +155,7 @@ KINDS: Final = (*_CLIENTS, *_LINKS)
 async def visit(world: World, kind: str) -> None:
     """Let a bad neighbour of this kind loose on a sound cluster. Raises Violation if another site notices."""
     voters = world.cluster.voters
-    if Feature.OBJECT in world.features or not world.is_sound or len(voters) < 2:
+    if Feature.OBJECT in world.features or not world.is_healthy or len(voters) < 2:
         return
     if kind in _CLIENTS and not world.retains_log:  # any load then sends the slowest replica to fetch, and to restart
         return
@@ -213,7 +213,7 @@ async def _bad_links(world: World, kind: str, host: Host, others: list[Host]) ->
             there.packet_bytes_max = back.packet_bytes_max = _PACKET_BYTES
         else:
             (back if kind == "links that only send" else there).is_silent = True
-        world.trouble(kind, [host, other], partial(world.network.mend, host, other))
+        world.trouble(kind, [host, other], partial(world.network.heal, host, other))
 
     async def all_serve() -> bool:
         try:
@@ -225,4 +225,4 @@ async def _bad_links(world: World, kind: str, host: Host, others: list[Host]) ->
         return True
 
     await world.must(all_serve, f"a bad neighbour stops the other sites: {kind} at {host}")
-    world.mend(world.troubles)
+    world.heal(world.troubles)

@@ -95,7 +95,7 @@ class Network:
         for socket in self.path(source, target).calls:
             socket.reset()
 
-    def mend(self, one: Host, other: Host) -> None:
+    def heal(self, one: Host, other: Host) -> None:
         """End the blocks, the losses and the silence between two hosts."""
         for path in self.path(one, other), self.path(other, one):
             path.is_blocked = path.is_silent = False

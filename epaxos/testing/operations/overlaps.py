@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from epaxos.testing.operations import changes, mishaps
+from epaxos.testing.operations import changes, faults
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.world import World
 
@@ -18,19 +18,19 @@ _BEGINS_WITHIN_S: Final = 10
 
 
 async def _restart_twice(world: World, host: Host) -> None:
-    await mishaps.start_again(world, host)
+    await faults.start_again(world, host)
     await trio.sleep(world.rng.choice([0.1, 0.5, 2]))
-    await mishaps.start_again(world, host)
+    await faults.start_again(world, host)
 
 
 async def _restart_the_others(world: World, host: Host) -> None:
     await world.stop(*(others := [each for each in world.cluster.hosts if each is not host]))
     for other in others:
-        await mishaps.start_again(world, other)
+        await faults.start_again(world, other)
 
 
 async def _lose_ends(world: World, host: Host) -> None:
-    mishaps.lose_ends(world, host)
+    faults.lose_ends(world, host)
     await trio.sleep(3)
 
 
@@ -47,14 +47,14 @@ ACTIONS: Final[dict[str, Callable[[World, Host], Awaitable[None]]]] = {
 async def interrupt(world: World, work: str = "", action: str = "") -> bool:
     """Begin slow work at a voter, and act meanwhile. Return False if the work has not begun."""
     work, action = work or world.rng.choice(WORKS), action or world.rng.choice(list(ACTIONS))
-    if not world.is_sound or (work == "fetch" and (world.retains_log or len(world.cluster.voters) < 3)):
+    if not world.is_healthy or (work == "fetch" and (world.retains_log or len(world.cluster.voters) < 3)):
         return False
     host = world.victim(world.cluster.voters)
     if work == "fetch":
         await world.stop(host)
         for _ in range(3):
-            await mishaps.checkpoint(world)
-        mishaps.throttle(world, host)
+            await faults.checkpoint(world)
+        faults.throttle(world, host)
         world.start(host)
     else:
         world.trouble("slow disk", [host], partial(setattr, host.drive, "sync_us", host.drive.sync_us))
@@ -69,7 +69,7 @@ async def interrupt(world: World, work: str = "", action: str = "") -> bool:
         world.tell(f"-- during a {work} at {host}: {action}")
         world.troubled_s = 0  # nobody waits until the replicas have noticed
         await ACTIONS[action](world, host)
-    world.mend(world.troubles_of(host))
+    world.heal(world.troubles_of(host))
     return not waiting.cancelled_caught
 
 

@@ -20,11 +20,11 @@ from epaxos.testing.operations import (
     backups,
     changes,
     divergence,
+    faults,
     findings,
     health,
     keys,
     leases,
-    mishaps,
     neighbours,
     overlaps,
 )
@@ -49,7 +49,7 @@ FEATURES: Final = {
 """The share of the seeds with each feature."""
 NEIGHBOURS_SHARE: Final = 0.5
 """The share of the seeds whose repaired cluster gets a bad neighbour."""
-_OF_LINKS: Final = (mishaps.break_links, mishaps.lose_ends)
+_OF_LINKS: Final = (faults.break_links, faults.lose_ends)
 STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[object]]]]] = {
     "add": (4, changes.add),
     "remove": (4, changes.remove),
@@ -68,22 +68,22 @@ STEPS: Final[dict[str, tuple[int, Callable[[World], Awaitable[object]]]]] = {
     "disaster": (2, backups.disaster),
     "health": (5, health.ask),
     "rolling restart": (3, health.restart_if_allowed),
-    "stop": (2, mishaps.stop),
-    "restart": (2, mishaps.restart),
-    "checkpoint": (2, mishaps.checkpoint),
+    "stop": (2, faults.stop),
+    "restart": (2, faults.restart),
+    "checkpoint": (2, faults.checkpoint),
     "interrupt slow work": (4, overlaps.interrupt),
-    "lose a disk": (2, mishaps.lose_disk),
-    "wrong directory": (1, mishaps.wrong_directory),
-    "move a disk": (1, mishaps.move_disk),
-    "reset the state": (2, mishaps.reset_state),
+    "lose a disk": (2, faults.lose_disk),
+    "wrong directory": (1, faults.wrong_directory),
+    "move a disk": (1, faults.move_disk),
+    "reset the state": (2, faults.reset_state),
     "damage the memory": (1, divergence.damage),
     "damage a snapshot": (2, findings.rot),
     "break a reload": (1, findings.break_reload),
     "fill a client port": (1, findings.fill_port),
-    "repair": (1, mishaps.repair),
+    "repair": (1, faults.repair),
     **{
-        kind.__name__.replace("_", " "): (3 if kind in _OF_LINKS else 1, partial(mishaps.fault, kind=kind))
-        for kind in mishaps.FAULTS
+        kind.__name__.replace("_", " "): (3 if kind in _OF_LINKS else 1, partial(faults.fault, kind=kind))
+        for kind in faults.FAULTS
     },
 }
 """The weight and the function of each kind of step. A seed draws from about half of them, so that they repeat."""
@@ -168,7 +168,7 @@ async def _main(program: Program, result: Result, trace: bool) -> None:
             try:
                 await _play(world, result)
             finally:
-                world.story = []
+                world.trace_lines = []
                 for host in world.hosts:
                     world.kill(host)
                 nursery.cancel_scope.cancel()
@@ -182,12 +182,12 @@ async def _play(world: World, result: Result) -> None:
     drawn = rng.choices(kinds or usable, [STEPS[kind][0] for kind in kinds or usable], k=STEPS_A_SEED)
     await world.found(rng.choice([1, 2, 3, 3, 3, 3, 3, 4, 5]))
     if rng.random() < 0.5:
-        await mishaps.checkpoint(world)
+        await faults.checkpoint(world)
     leased = None
     for kind in drawn:
         if trio.current_time() >= LAST_STEP_S:
             break
-        if leased is not world.cluster and world.is_sound:
+        if leased is not world.cluster and world.is_healthy:
             leased = world.cluster
             await leases.change(world, is_first=True)
         await _take(world, result, kind)

@@ -56,7 +56,7 @@ class Trouble(NamedTuple):
 
     kind: str
     hosts: tuple[Host, ...]
-    mend: Callable[[], object]
+    heal: Callable[[], object]
 
     def __str__(self) -> str:
         return f"{self.kind}: {', '.join(map(str, self.hosts))}"
@@ -65,13 +65,15 @@ class Trouble(NamedTuple):
 class World:
     """Everything that the steps of one seed share. With `trace` the story has the events of the replicas."""
 
-    def __init__(self, program: Program, seed: int, nursery: trio.Nursery, story: list[str], *, trace: bool) -> None:
+    def __init__(
+        self, program: Program, seed: int, nursery: trio.Nursery, trace_lines: list[str], *, trace: bool
+    ) -> None:
         self.rng = rng = random.Random(seed)
         """The choices of the steps. Clients and the network draw apart, so that timing seldom changes these."""
         self._noise = noise = random.Random(f"noise {seed}")
         self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]))
         self.nursery = nursery
-        self.story = story
+        self.trace_lines = trace_lines
         self._trace = trace
         self._program = program
         self.desk = Host(0)
@@ -127,7 +129,7 @@ class World:
 
     def tell(self, text: str) -> None:
         """Add a line to the story."""
-        self.story.append(f"{trio.current_time():7.3f}  {text}".rstrip())
+        self.trace_lines.append(f"{trio.current_time():7.3f}  {text}".rstrip())
 
     # ------------------------------------------------------------------------------------------------ hosts and files
 
@@ -330,9 +332,9 @@ class World:
 
     # -------------------------------------------------------------------------------------------------------- troubles
 
-    def trouble(self, kind: str, hosts: Sequence[Host], mend: Callable[[], object]) -> None:
+    def trouble(self, kind: str, hosts: Sequence[Host], heal: Callable[[], object]) -> None:
         """Take note of a fault that has begun."""
-        self.troubles.append(Trouble(kind, tuple(hosts), mend))
+        self.troubles.append(Trouble(kind, tuple(hosts), heal))
         self.troubled_s = trio.current_time()
         self.tell(str(self.troubles[-1]))
 
@@ -340,15 +342,15 @@ class World:
         """Return the faults of a host, all or those of one kind."""
         return [each for each in self.troubles if host in each.hosts and kind in ("", each.kind)]
 
-    def mend(self, troubles: Iterable[Trouble]) -> None:
+    def heal(self, troubles: Iterable[Trouble]) -> None:
         """End these faults."""
         for each in list(troubles):
             self.tell(f"mended {each}")
             self.troubles.remove(each)
-            each.mend()
+            each.heal()
 
     @property
-    def is_sound(self) -> bool:
+    def is_healthy(self) -> bool:
         """True if nothing is broken or undecided, no other step runs, and all voters run with a state."""
         cluster = self.cluster
         running = [host for host in cluster.voters if host.is_running and host.disk not in cluster.stateless]

@@ -503,7 +503,7 @@ VERBS: Final[dict[str, Verb]] = {
             "after a restart",
             ("snapshot", "key", "flaw"),
         ),
-        snapshots.spoil,
+        snapshots.corrupt,
     ),
     "find": Verb(
         Usage("find SITE [key=HEX]", "SITE learns of its damaged records, or of that one", ("key",)), snapshots.find

@@ -17,14 +17,14 @@ from epaxos.testing.events import Event
 from epaxos.testing.invariants import ALL
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.commands import USUAL
-from epaxos.testing.scenarios.replay import Rehearsal, Script
+from epaxos.testing.scenarios.replay import Replay, Script
 from epaxos.testing.scenarios.writing import write_scenario
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.company import Company
+from epaxos.testing.sim.event_trace import EventTrace
 from epaxos.testing.sim.forks import Forks
+from epaxos.testing.sim.hooks import WorkloadHooks
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.shrinking import Shrunk
-from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.world import KV, Play
 
 _NOT_BY_HAND: Final = (faults.DATABASE, faults.UPGRADE, faults.LARGE_STATE, faults.MEMBERS, faults.PROTOCOL)
@@ -42,9 +42,9 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
         raise ScenarioError(f"{invariant} is broken by what never happened, and a scenario tells what does")
     if play.leases:
         raise ScenarioError("a scenario file has no lease table: write the case in tests/sim/test_lease_safety.py")
-    if play.company is not Company:
+    if play.hooks is not WorkloadHooks:
         raise ScenarioError("a scenario file has only the key-value machine, without consumers or a deploy")
-    script = tape(
+    script = event_trace(
         result.seed,
         protocol=result.protocol,
         n=result.n,
@@ -65,7 +65,7 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
     )
 
 
-def tape(
+def event_trace(
     seed: int,
     *,
     protocol: str,
@@ -75,8 +75,8 @@ def tape(
     commands: int | None = None,
 ) -> Script:
     """Return a seed as events on a cluster by hand, with all disks and turns held."""
-    taped, without = Tape(), (*without, *_NOT_BY_HAND)
-    run_seed(seed, protocol=protocol, n=n, play=play, without=without, commands=commands, tape=taped)
+    recorded, without = EventTrace(), (*without, *_NOT_BY_HAND)
+    run_seed(seed, protocol=protocol, n=n, play=play, without=without, commands=commands, event_trace=recorded)
     swarm = faults.draw(Forks(seed), n, frozenset(without))
     settings = {
         **USUAL,
@@ -92,7 +92,7 @@ def tape(
     }
     held: list[events.Event] = [*map(events.HoldDisk, range(n)), *map(events.HoldTurns, range(n))]
     keys = play.make_commands(Forks(seed)["workload.commands"]).keys
-    return Script(settings, [*held, *taped.events[: taped.first_epoch]], taped.calls, keys)
+    return Script(settings, [*held, *recorded.events[: recorded.first_epoch]], recorded.calls, keys)
 
 
 class Reduction:
@@ -129,13 +129,13 @@ class Reduction:
             return False
         self._played += len(tried)
         script = replace(self.script, events=tried, settings={**self.script.settings, **settings})
-        rehearsal = Rehearsal(script, self._kinds)
-        violation = rehearsal.run()
+        replay = Replay(script, self._kinds)
+        violation = replay.run()
         if violation is None or _kind(violation) != _kind(self.violation):
             return False
         self.violation = violation
-        self.script = replace(script, events=rehearsal.happened)
-        self._progress(f"still breaks {violation.invariant} with {len(rehearsal.happened)} events")
+        self.script = replace(script, events=replay.happened)
+        self._progress(f"still breaks {violation.invariant} with {len(replay.happened)} events")
         return True
 
     def _without_whole_kinds(self) -> None:

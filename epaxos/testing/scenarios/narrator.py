@@ -22,8 +22,8 @@ from epaxos.protocols.registry import spec_of
 from epaxos.protocols.view import Row, View
 from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Site, Waiter
+from epaxos.testing.corruption import uncorrupted
 from epaxos.testing.scenarios.names import Namer, packed_text
-from epaxos.testing.spoiling import unspoiled
 
 NOTHING: Final = "nothing"
 DONE: Final = "done"
@@ -198,7 +198,7 @@ class Narrator:
             site = self.cluster.sites[each.site]
             if each.bound or not site.up or site.incarnation != each.incarnation or not self._founds(site):
                 continue
-            with unspoiled(self.cluster.flaws[each.site]):
+            with uncorrupted(self.cluster.flaws[each.site]):
                 carried = list(self.view.carried(site.protocol))
             for id_, batch in carried:
                 mine = (batch.name.origin, batch.name.incarnation) == (each.site, each.incarnation)
@@ -286,7 +286,7 @@ class Narrator:
         epoch = site.engine.epoch_log.current
         if not site.up:
             return self.stored(i)
-        with unspoiled(self.cluster.flaws[i]):
+        with uncorrupted(self.cluster.flaws[i]):
             return self._view_of(epoch.number).rows(site.protocol, self.words_of(epoch.number)) if epoch.votes else []
 
     def stored(self, i: ReplicaId) -> list[Row]:

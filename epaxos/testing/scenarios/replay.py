@@ -27,7 +27,7 @@ from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Waiter
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Record, Violation, as_violation
 from epaxos.testing.events import Event
-from epaxos.testing.invariants import Final as World_at_the_end, Invariant, Watch
+from epaxos.testing.invariants import FinalState, Invariant, Watch
 from epaxos.testing.invariants.probes import WatchedMachine, witnessed
 
 
@@ -82,8 +82,8 @@ class _Watched(ByHand):
 class _Client:
     """The waiter of a submission."""
 
-    def __init__(self, rehearsal: Rehearsal, calls: list[Call], *, sent_once: bool) -> None:
-        self._rehearsal = rehearsal
+    def __init__(self, replay: Replay, calls: list[Call], *, sent_once: bool) -> None:
+        self._replay = replay
         self._calls = calls
         self._sent_once = sent_once
         """False if other submissions are for the same call. One of them without a result then shows nothing."""
@@ -91,15 +91,15 @@ class _Client:
     def reply(self, first: int, count: int, data: bytes) -> None:
         """As `Waiter.reply`."""
         if self._calls:
-            replies = self._rehearsal.record.model.split(data, count)
+            replies = self._replay.record.model.split(data, count)
             for call, reply in zip(self._calls[first : first + count], replies, strict=True):
-                self._rehearsal.answered(call, reply, sent_once=self._sent_once)
+                self._replay.answered(call, reply, sent_once=self._sent_once)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """As `Waiter.fail`."""
         if self._sent_once and isinstance(error, Rejected):
             for call in self._calls[first : first + count]:
-                self._rehearsal.rejected(call, error.reason)
+                self._replay.rejected(call, error.reason)
 
 
 _Told = (
@@ -131,7 +131,7 @@ Happening = tuple[Event, Callable[[], object]]
 """An event that can happen, and the function that makes it happen."""
 
 
-class Rehearsal:
+class Replay:
     """One replay of a script under invariants of these kinds."""
 
     def __init__(self, script: Script, kinds: Sequence[type[Invariant]]) -> None:
@@ -157,7 +157,7 @@ class Rehearsal:
                     if happening is not None:
                         self.happened.append(happening[0])
                         happening[1]()
-                self.watch.finished(World_at_the_end({}, {}, {}, settled=True))
+                self.watch.finished(FinalState({}, {}, {}, settled=True))
         except Violation as violation:
             return violation
         return None
@@ -177,7 +177,7 @@ class Rehearsal:
                 return event, partial(held.add, me)
             case events.SetWall(me, wall_us):
                 return event, partial(cluster.set_wall, me, wall_us)
-            case events.Spoil(me, key, flaw):
+            case events.Corrupt(me, key, flaw):
                 return event, partial(cluster.spoil, me, key, flaw)
             case events.Restart(me, alone) if not site.up:
                 return event, partial(cluster.restart, me, alone=alone)

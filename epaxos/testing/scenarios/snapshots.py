@@ -12,9 +12,9 @@ from epaxos.ids import ReplicaId
 from epaxos.messages import Part
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.byhand import LETTERS
+from epaxos.testing.corruption import Flaw, id_of
 from epaxos.testing.scenarios.arguments import ScenarioError, Words, number, under_way
 from epaxos.testing.scenarios.narrator import Narrator
-from epaxos.testing.spoiling import Flaw, id_of
 
 
 def damage(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -23,7 +23,7 @@ def damage(narrator: Narrator, words: Words) -> Iterator[str]:
     return iter(())
 
 
-def spoil(narrator: Narrator, words: Words) -> Iterator[str]:
+def corrupt(narrator: Narrator, words: Words) -> Iterator[str]:
     """Damage stored records of one replica, or mend them."""
     i, is_undone = words.replica(), words.flag("undo")
     try:

@@ -19,6 +19,7 @@ from epaxos.testing.byhand import LETTERS, SECRET
 from epaxos.testing.events import (
     Act,
     Cancel,
+    Corrupt,
     Crash,
     Deliver,
     DiskBehind,
@@ -36,7 +37,6 @@ from epaxos.testing.events import (
     Measure,
     Restart,
     SetWall,
-    Spoil,
     StaleRead,
     Submit,
     Sync,
@@ -154,7 +154,7 @@ class _Writer:
                 yield f"{verb} {LETTERS[site]} {self._narrator.words.id(id_)}"
             case SetWall(site, wall_us):
                 yield f"wall {LETTERS[site]} {wall_us}"
-            case Spoil() | Find() | EndScrub():
+            case Corrupt() | Find() | EndScrub():
                 yield _of_damage(event)
             case Line(text):
                 yield text
@@ -224,10 +224,10 @@ def _of_a_site(
             return f"hear {site}->{LETTERS[peer]}{' sending' * is_sending}"
 
 
-def _of_damage(event: Spoil | Find | EndScrub) -> str:
+def _of_damage(event: Corrupt | Find | EndScrub) -> str:
     site = LETTERS[event.site]
     match event:
-        case Spoil(_, key, flaw):
+        case Corrupt(_, key, flaw):
             return f"spoil {site} key={key.hex()} {'undo' if flaw is None else f'flaw={flaw.value}'}"
         case Find(_, key):
             return f"find {site} key={key.hex()}"

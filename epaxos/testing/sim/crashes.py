@@ -15,7 +15,7 @@ from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 
-STRIKES_MAX: Final = 2
+INJECTIONS_MAX: Final = 2
 """The most deaths of a run behind messages or events of one type, so that the run makes progress."""
 _SKEW_US: Final = 50_000
 """The largest jump of a clock under a hot key: a few one-way delays."""
@@ -51,7 +51,7 @@ class Doom:
         self._name = name
         self._odds: dict[str, float] = {}
         """For each type of message or event, the chance that a replica dies right behind one."""
-        self._struck: Counter[str] = Counter()
+        self._injected: Counter[str] = Counter()
 
     def is_fatal(self, what: str) -> bool:
         """True if this replica dies behind this message or event."""
@@ -61,18 +61,18 @@ class Doom:
             odds = self._odds[what] = log_between(rng, 50, 1_000) / 1_000 if chance(rng, 0.3) else 0.0
         return odds > 0.0 and chance(self.rng, odds)
 
-    def strikes(self, what: str) -> bool:
+    def fires(self, what: str) -> bool:
         """Count one more death behind that type. Returns False if there were enough."""
-        self._struck[what] += 1
-        return self._struck[what] <= STRIKES_MAX
+        self._injected[what] += 1
+        return self._injected[what] <= INJECTIONS_MAX
 
 
 class Aimed:
     """The faults `HOT_KEY` and `UNCONFIRMED` of one run."""
 
-    def __init__(self, cluster: SimCluster, struck: Callable[[str], None], crash: Crash) -> None:
+    def __init__(self, cluster: SimCluster, injected: Callable[[str], None], crash: Crash) -> None:
         self._cluster = cluster
-        self._struck = struck
+        self._injected = injected
         self._crash = crash
         self._rng = rng = cluster.forks["aimed"]
         kinds = cluster.swarm.kinds
@@ -97,7 +97,7 @@ class Aimed:
             return
         lasts_us = log_between(rng, delay_us, 15 * delay_us)
         what = pick(rng, ("crash", "crash", "flap", "pause", "jump", "loss"))
-        self._struck(faults.HOT_KEY)
+        self._injected(faults.HOT_KEY)
         cluster.trace.line(f"{cluster.now_us} {what} at {coordinator.me} and {other.me} for {lasts_us}")
         if what == "flap":
             cluster.flap(coordinator, other, lasts_us)
@@ -115,7 +115,7 @@ class Aimed:
         cluster, rng = self._cluster, self._rng
         if cluster.now_us >= cluster.swarm.fault_us or not node.up:
             return
-        self._struck(faults.UNCONFIRMED)
+        self._injected(faults.UNCONFIRMED)
         if chance(rng, 0.5):  # its peers never hear of the snapshot from this incarnation
             cluster.lose_sent(node)
         if chance(rng, 0.7):

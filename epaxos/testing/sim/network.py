@@ -114,10 +114,10 @@ class Network:
     # --------------------------------------------------------------------------------------------------- faults
 
     def cut(self, source: ReplicaId, target: ReplicaId) -> None:
-        """Let nothing through in this direction until `mend` was called as often as `cut`."""
+        """Let nothing through in this direction until `uncut` was called as often as `cut`."""
         self._links[source][target].cuts += 1
 
-    def mend(self, source: ReplicaId, target: ReplicaId) -> None:
+    def uncut(self, source: ReplicaId, target: ReplicaId) -> None:
         """Undo one `cut`."""
         link = self._links[source][target]
         link.cuts = max(0, link.cuts - 1)

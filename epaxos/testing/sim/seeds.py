@@ -16,16 +16,16 @@ from epaxos.protocols.interface import Duty
 from epaxos.protocols.registry import Factory, installed, spec_of
 from epaxos.protocols.view import Cell
 from epaxos.testing.checkers.record import Outcome, Violation, as_violation
-from epaxos.testing.excuses import Excuse
 from epaxos.testing.invariants.common.duties import duties_behind
 from epaxos.testing.sim import faults
+from epaxos.testing.sim.event_trace import EventTrace
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.stages import names_of
-from epaxos.testing.sim.tape import Tape
 from epaxos.testing.sim.trace import Sink, Trace
 from epaxos.testing.sim.workers import as_ready
 from epaxos.testing.sim.world import KV, Play, World
+from epaxos.testing.tolerated import Tolerated
 
 SEEDS_A_JOB: Final = 4
 """The fewest seeds that are worth the start of a process."""
@@ -80,7 +80,7 @@ class SeedResult:
     epochs: tuple[str, ...] = ()
     """The protocol of each epoch."""
     excused: dict[str, int] = field(default_factory=dict)
-    """How often each `Excuse` was used, by its label."""
+    """How often each `Tolerated` was used, by its label."""
 
     @property
     def recoveries(self) -> int:
@@ -102,13 +102,13 @@ def run_seed(
     without: Iterable[str] = (),
     commands: int | None = None,
     sink: Sink | None = None,
-    tape: Tape | None = None,
+    event_trace: EventTrace | None = None,
 ) -> SeedResult:
     """Run one seed to its end or to the first violation, which is in the result.
 
     `protocol` is a name of the registry or a factory. `play` is the machine with its commands. `without` leaves out
-    kinds of faults, and `commands` limits the clients' commands. `sink` gets the trace, line by line, and `tape` what
-    each engine took.
+    kinds of faults, and `commands` limits the clients' commands. `sink` gets the trace, line by line, and `event_trace`
+    what each engine took.
     """
     if not gc.isenabled():  # see `spare_collector`: free the world of the previous seed
         gc.collect()
@@ -116,7 +116,9 @@ def run_seed(
     begun = time.process_time()
     trace = Trace(sink)
     build, spec = (spec_of(protocol).build, spec_of(protocol)) if isinstance(protocol, str) else (protocol, None)
-    world = World(seed, build, n=n, play=play, without=frozenset(without), trace=trace, spec=spec, tape=tape)
+    world = World(
+        seed, build, n=n, play=play, without=frozenset(without), trace=trace, spec=spec, event_trace=event_trace
+    )
     if commands is not None:
         world.clients.limit(commands)
     violations: tuple[str, ...] = ()
@@ -138,7 +140,7 @@ def run_seed(
         commands=world.clients.total - world.clients.left,
         outcomes={outcome.value: outcomes[outcome.value] for outcome in Outcome},
         faults=world.swarm.kinds,
-        struck=dict(sorted(world.struck.items())),
+        struck=dict(sorted(world.injected.items())),
         lives=sum(node.incarnation.number for node in world.nodes),
         resumed=sum(node.resumed for node in world.nodes),
         installed=sum(node.installed for node in world.nodes),
@@ -152,8 +154,8 @@ def run_seed(
         cells={Cell(*cell): count for cell, count in world.cells.items()},
         sim_us=world.now_us,
         cpu_s=time.process_time() - begun,
-        undecided=world.record.excused[Excuse.UNDECIDED_HISTORY],
-        excused={excuse.label: count for excuse, count in world.record.excused.items() if count},
+        undecided=world.record.tolerated[Tolerated.UNDECIDED_HISTORY],
+        excused={each.label: count for each, count in world.record.tolerated.items() if count},
         violations=violations,
     )
 

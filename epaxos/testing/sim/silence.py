@@ -46,8 +46,8 @@ class Silence:
         node = self._node
         if self._kind == faults.LARGE_STATE:
             for other in self._others:
-                self._cluster.network.mend(node.me, other.me)
-                self._cluster.network.mend(other.me, node.me)
+                self._cluster.network.uncut(node.me, other.me)
+                self._cluster.network.uncut(other.me, node.me)
                 self._cluster.connect(node, other)
         elif self._kind == faults.FREEZE:
             node.resume()

@@ -8,10 +8,10 @@ from itertools import pairwise
 
 from epaxos.protocols.registry import installed, spec_of
 from epaxos.protocols.view import Cell
-from epaxos.testing.excuses import Excuse
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
 from epaxos.testing.sim.seeds import SeedResult
+from epaxos.testing.tolerated import Tolerated
 
 
 @dataclass(slots=True)
@@ -97,7 +97,7 @@ class Summary:
             **{name: getattr(self, name) for name in plain},
             "settings": dict(sorted(self.settings.items())),
             "struck": dict(sorted(self.struck.items())),
-            "excused": {excuse.label: self.excused[excuse.label] for excuse in Excuse},
+            "excused": {outcome.label: self.excused[outcome.label] for outcome in Tolerated},
             "cells": {
                 protocol: {str(cell): count for cell, count in sorted(cells.items())}
                 for protocol, cells in sorted(self.cells.items())
@@ -122,8 +122,8 @@ class Summary:
             f"struck: {_listed(self.struck)}",
             *(self._covered(protocol) for protocol in sorted(self.cells) if spec_of(protocol).view().cells),
         ]
-        lines.append(f"excused: {len(+self.excused)} of the {len(Excuse)} outcomes in epaxos.testing.excuses")
-        lines += (f"{count:8} {each.label}: {each.value}" for each in Excuse if (count := self.excused[each.label]))
+        lines.append(f"excused: {len(+self.excused)} of the {len(Tolerated)} outcomes in epaxos.testing.tolerated")
+        lines += (f"{count:8} {each.label}: {each.value}" for each in Tolerated if (count := self.excused[each.label]))
         lines.append(f"{len(self.violations)} violations")
         return "\n".join(lines)
 

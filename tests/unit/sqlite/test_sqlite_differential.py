@@ -15,7 +15,7 @@ from contextlib import closing
 import pytest
 
 import epaxos
-from epaxos.sqlite.commands import QUERY, TRIAL, WRITE, call_of
+from epaxos.sqlite.commands import DRY_RUN, QUERY, WRITE, call_of
 from tests.support.sql import TIME_MS, command, outcome, read
 
 pytestmark = pytest.mark.thorough
@@ -180,7 +180,7 @@ class History:
         elif draw < 0.25:
             self.everywhere([question(self.rng)], QUERY)
         elif draw < 0.3:
-            self.machines[1].apply(command(call_of(statements), TRIAL))
+            self.machines[1].apply(command(call_of(statements), DRY_RUN))
         else:
             self.everywhere(statements)
 

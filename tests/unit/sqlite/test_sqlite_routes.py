@@ -28,7 +28,7 @@ from epaxos.machines import spool
 from epaxos.machines.opaque import OpaqueMachine, opaque_command, opaque_query
 from epaxos.packing import pack_commands
 from epaxos.sqlite import snapshots, statements, wal
-from epaxos.sqlite.commands import KEY, QUERY, TRIAL, WRITE, Rows, call_of
+from epaxos.sqlite.commands import DRY_RUN, KEY, QUERY, WRITE, Rows, call_of
 from epaxos.sqlite.rules import DEFINING, with_stable_default
 from tests.support.sql import command, read, results
 from tests.support.sql_grammar import calls, first_statements, grow
@@ -190,7 +190,7 @@ def by_four_routes(seed, folder):
                 slow = SimpleNamespace(apply=partial(at["restart"]._slow_reader.reply, last=(0, 0)))
                 assert outcome(at["snapshot"], data) == outcome(slow, data) == world.plainly(query, keeps=False), query
             try:
-                at[rng.choice(ROUTES)]._apply_dry_run(world.command(call, TRIAL), lambda: False)
+                at[rng.choice(ROUTES)]._apply_dry_run(world.command(call, DRY_RUN), lambda: False)
             except epaxos.MachineError as error:  # a bug of SQLite, which the log never gets
                 assert world.plainly(call, keeps=False)[0] == error.sqlite_errorname, call
                 assert error.sqlite_errorname in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call
@@ -218,7 +218,7 @@ def unreadable(machine):
     """Have each read and write of a machine's file and its WAL fail, by giving SQLite other descriptors."""
     machine._redo_if_lost()
     machine._file.db.execute("PRAGMA shrink_memory")
-    machine.apply(command(call_of(["SELECT 1"]), TRIAL))  # it reads its own pages, so the error meets the program's
+    machine.apply(command(call_of(["SELECT 1"]), DRY_RUN))  # it reads its own pages, so the error meets the program's
     paths = {str(machine._path), f"{machine._path}-wal"}
     with ExitStack() as stack:
         stack.callback(os.close, folder := os.open(machine._path.parent, os.O_RDONLY))
@@ -262,7 +262,7 @@ def beside_a_sound_peer(world, may_damage):
             failing = damage(world, failing) if draw < 0.1 and may_damage else failing
         elif draw < 0.5:
             with unreadable(failing), suppress(epaxos.EpaxosError, sqlite3.Error):
-                failing.apply(world.command(next(world.calls), rng.choice([QUERY, TRIAL])))
+                failing.apply(world.command(next(world.calls), rng.choice([QUERY, DRY_RUN])))
             world.counts["outlived"] += 1
         try:
             expected = replies(sound, commands, waits=True)

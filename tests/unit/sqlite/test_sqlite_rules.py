@@ -10,7 +10,7 @@ import cbor2
 import pytest
 
 import epaxos
-from epaxos.sqlite.commands import QUERY, TRIAL, call_of, parse, run_call_of
+from epaxos.sqlite.commands import DRY_RUN, QUERY, call_of, parse, run_call_of
 from epaxos.sqlite.file import choose_temporary_folder
 from epaxos.sqlite.rules import with_stable_default
 from epaxos.sqlite.statements import Interrupted
@@ -59,7 +59,7 @@ def machine(tmp_path):
 
 def test_an_old_write_keeps_its_reply_even_if_a_new_one_has_prepared_it(machine):
     for sql, reply in OF_0_6_0.items():
-        machine.apply(command(call_of([sql]), TRIAL))
+        machine.apply(command(call_of([sql]), DRY_RUN))
         try:
             assert machine.apply(command(call_of([sql]), b"w")) == cbor2.dumps(reply)
         except epaxos.Refused as error:
@@ -131,7 +131,7 @@ def test_rowids_end_where_the_manual_says(machine):
 
 def test_a_call_of_many_short_statements_can_be_interrupted(machine):
     with pytest.raises(Interrupted):
-        machine._apply_dry_run(command(call_of(f"SELECT {number}" for number in range(300)), TRIAL), lambda: True)
+        machine._apply_dry_run(command(call_of(f"SELECT {number}" for number in range(300)), DRY_RUN), lambda: True)
 
 
 @pytest.mark.parametrize("call", [{}, {"other": 1}, {"run": 1, "other": 1}, "SELECT 1"])
@@ -154,7 +154,7 @@ def test_a_dry_run_that_reloads_the_schema_leaves_no_trace_in_fts(machine, table
     search = "SELECT rowid FROM notes('ant')"
     write(machine, "CREATE VIRTUAL TABLE notes USING fts5 (a)", "INSERT INTO notes VALUES ('ant')")
     call = ["INSERT INTO notes VALUES ('ant')", f"CREATE TABLE {table} (a)", search]
-    assert machine.apply(command(call_of(call), TRIAL)) == b""
+    assert machine.apply(command(call_of(call), DRY_RUN)) == b""
     assert write(machine, search) == [(1,)] and write(machine, *call) == [(1,), (2,)]
 
 
@@ -163,7 +163,7 @@ def test_a_dry_run_leaves_no_option_that_a_trigger_sets_by_a_quoted_name(machine
     write(machine, "CREATE VIRTUAL TABLE f USING fts5 (a)", f"CREATE TRIGGER g DELETE ON post BEGIN {option}; END")
     write(machine, "INSERT INTO f VALUES ('ant'), ('bee'), ('cat')")
     before = query(machine, "SELECT rank FROM f('ant')")
-    machine.apply(command(call_of(["DELETE FROM post"]), TRIAL))
+    machine.apply(command(call_of(["DELETE FROM post"]), DRY_RUN))
     assert query(machine, "SELECT rank FROM f('ant')") == before
 
 
@@ -186,7 +186,7 @@ def test_automerge_makes_no_write_depend_on_a_commit(machine, module, origin, la
     if origin == "write":
         write(machine, AUTOMERGE, kind=kind)
     elif origin == "dry run":
-        machine.apply(command(call_of([AUTOMERGE]), TRIAL))
+        machine.apply(command(call_of([AUTOMERGE]), DRY_RUN))
     elif origin == "refusal":
         with pytest.raises(epaxos.Refused):
             write(machine, f"{AUTOMERGE}, ('bad')", kind=kind)
@@ -241,7 +241,7 @@ def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
 
 
 @pytest.mark.parametrize(
-    ("explain", "kind"), [("", b"w"), ("", b"W"), ("", TRIAL), ("", QUERY), ("EXPLAIN", QUERY), ("EXPLAIN", b"W")]
+    ("explain", "kind"), [("", b"w"), ("", b"W"), ("", DRY_RUN), ("", QUERY), ("EXPLAIN", QUERY), ("EXPLAIN", b"W")]
 )
 def test_an_index_that_is_not_made_changes_no_plan(machine, tmp_path, explain, kind):
     with closing(sqlite3.connect(tmp_path / "old")) as old:

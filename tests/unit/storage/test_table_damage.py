@@ -13,7 +13,7 @@ import lmdb
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage.damage import SpoiledKey, SpoiledRecord, scan_garbage
+from epaxos.storage.damage import CorruptKey, SpoiledRecord, scan_garbage
 from epaxos.storage.file_check import check_file
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.lmdb import Table
@@ -56,12 +56,12 @@ def test_no_flipped_bit_of_a_key_hides_a_record(store, tmp_path, key):
     ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
     for bit in range(8 * len(key)):
         flip(file, bytes_ := [at + bit // 8 for at in ats], 1 << bit % 8)
-        with pytest.raises(SpoiledKey):
+        with pytest.raises(CorruptKey):
             store.get(key)
         for other, value in RECORDS.items():
-            with suppress(SpoiledKey):
+            with suppress(CorruptKey):
                 assert store.get(other) == value
-            with suppress(SpoiledKey):
+            with suppress(CorruptKey):
                 assert list(store.scan(other, b"m")) == [each for each in RECORDS.items() if other <= each[0] < b"m"]
         assert len(list(scan_garbage(store, b"", END_OF_KEYS))) < len(RECORDS)
         assert scrubbed(store)[1].bad_page

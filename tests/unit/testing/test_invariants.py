@@ -17,7 +17,7 @@ from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAccept, PreAcc
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Call, Form, Incarnation, Outcome, Part, Record, Violation
-from epaxos.testing.invariants import ALL, Final, Watch
+from epaxos.testing.invariants import ALL, FinalState, Watch
 
 SECRET = bytes(16)
 A, B, A_AGAIN = Incarnation(0, 1), Incarnation(1, 1), Incarnation(0, 2)
@@ -90,7 +90,7 @@ class Run:
     def finish(self, states: tuple[bytes, bytes] = (b"", b""), settled: bool = True) -> None:
         frontier = Frontier((0, 0), frozenset())
         self.watch.finished(
-            Final(
+            FinalState(
                 states={0: (states[0],), 1: (states[1],)},
                 frontiers={0: frontier, 1: frontier},
                 waiting={0: 0, 1: 0},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.testing.checkers.record import Outcome
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class Answers(Invariant):
@@ -13,7 +13,7 @@ class Answers(Invariant):
     reason = "An acknowledged effect survives the crash of any minority, and of all replicas once they restart."
     at_rest = True
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for call in self.record.calls:
             if call.outcome is Outcome.OPEN:
                 raise self.no(f"{call} was never answered")

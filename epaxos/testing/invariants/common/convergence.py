@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.engine.core import Engine
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 def counted_in_flight(engine: Engine) -> list[tuple[str, int]]:
@@ -24,7 +24,7 @@ class Convergence(Invariant):
     reason = "With all replicas up and working links, nothing may wait for ever, and equal logs give equal states."
     at_rest = True
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         if not final.settled:
             where = "; ".join(
                 f"replica {replica} executed {frontier.watermark} and {sorted(map(str, frontier.beyond))}, "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.testing.checkers.lists import judge_lists
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.linearizable import observed
 
 
@@ -16,7 +16,7 @@ class NoCycles(Invariant):
     name = "cycles"
     reason = "A command on several keys takes effect at one moment, for all of them, and between two others."
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         anomaly = judge_lists(observed(self.record))
         if anomaly is not None:
             raise self.no(f"{anomaly.kind}: {anomaly.text}")

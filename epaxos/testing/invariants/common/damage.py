@@ -11,8 +11,8 @@ from epaxos.engine.snapshot.store import Snapshots
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.entries import SUMMARY_KEY
 from epaxos.testing.checkers.record import Incarnation, Record
-from epaxos.testing.invariants.base import Final, Invariant
-from epaxos.testing.spoiling import Flaw, Flaws
+from epaxos.testing.corruption import Flaw, Flaws
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class Repairs(Invariant):
@@ -45,6 +45,6 @@ class Repairs(Invariant):
         id_, manifest = spec.view().place(key), Snapshots(disk, 1).manifest
         return id_ is not None and manifest is not None and id_.slot <= manifest.executed.watermark[0]
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for replica, key in final.damaged:
             raise self.no(f"the damaged record {key!r} of replica {replica} is not repaired in the time there was")

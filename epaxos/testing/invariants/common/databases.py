@@ -5,7 +5,7 @@ from __future__ import annotations
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, scc_key
 from epaxos.engine.snapshot.store import Snapshots
 from epaxos.testing.checkers.record import Incarnation
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class BehindTheLog(Invariant):
@@ -39,6 +39,6 @@ class CommittedView(Invariant):
         if uncommitted and not self._breach:  # the engine would take an exception here for a failed `save`
             self._breach = f"the machine of {incarnation} is frozen {uncommitted} batches after its last commit"
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         if self._breach:
             raise self.no(self._breach)

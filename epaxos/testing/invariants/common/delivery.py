@@ -7,7 +7,7 @@ from itertools import takewhile
 
 from epaxos.ids import ReplicaId
 from epaxos.testing.checkers.record import Delivered, Incarnation, Record
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class Delivery(Invariant):
@@ -40,7 +40,7 @@ class Delivery(Invariant):
         self._delivered[incarnation.replica].clear()
         self._missed.add(incarnation.replica)
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for replica, log in self.record.newest().items():
             executed = [entry for applied in log for entry in applied.entries]
             delivered = self._delivered[replica]

@@ -9,7 +9,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Collection
 from itertools import chain
-from typing import Any, Final as Constant
+from typing import Any, Final
 
 from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.epochs.configuration import Configuration
@@ -33,16 +33,16 @@ from epaxos.protocols.interface import (
     Start,
 )
 from epaxos.testing.checkers.record import Incarnation, Record, Violation
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
-_POINTS_TO: Constant = {
+_POINTS_TO: Final = {
     Duty.AGREEMENT: ("agreement", "at_most_once", "equal_order", "one_cut"),
     Duty.OUTCOMES: ("answers", "at_most_once"),
     Duty.PROGRESS: ("availability", "catch_up", "convergence", "back_to_normal"),
     Duty.READS: ("stale_bound", "unlogged_reads", "read_leases"),
 }
 """The names of the invariants that fail when a duty is broken."""
-_FIELDS: Constant[dict[type, tuple[str, Callable[[Any], bool]]]] = {
+_FIELDS: Final[dict[type, tuple[str, Callable[[Any], bool]]]] = {
     Save: (
         "puts must be pairs of bytes, and drops bytes",
         lambda save: all(isinstance(each, bytes) for each in chain(*save.puts, save.drops)),
@@ -166,7 +166,7 @@ class Duties(Invariant):
     def entered(self, incarnation: Incarnation, configuration: Configuration, batches: int) -> None:
         self._is_present = False  # batches that were open at the Stop never return their credit
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for replica, credit in self._credit.items() if self._is_present else ():
             if credit <= 0 and not self._open[replica]:
                 raise self._broken(Duty.OUTCOMES, f"replica {replica} has no credit, and no batch under way")

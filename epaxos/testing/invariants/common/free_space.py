@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing.checkers.record import Call, Incarnation, Record
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class RefusedForSpace(Invariant):
@@ -33,7 +33,7 @@ class RefusedForSpace(Invariant):
         if call.number in self._hopeless:
             raise self.no(f"{call} was applied although the disk was full")
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for call in self.record.calls:
             if call.refusal == "no_room" and call.number not in self._hopeless:
                 raise self.no(f"{call} was refused although there was room")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from epaxos.testing.checkers.keyed import Observed, judge
 from epaxos.testing.checkers.record import Outcome, Record
-from epaxos.testing.excuses import Excuse
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
+from epaxos.testing.tolerated import Tolerated
 
 
 class HistoryLinearizable(Invariant):
@@ -16,11 +16,11 @@ class HistoryLinearizable(Invariant):
     name = "linearizability"
     reason = "It is what clients are promised, and it needs no trust in what the simulator recorded inside."
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         judgement = judge(observed(self.record))
         for key, history in judgement.broken.items():
             raise self.no(f"the history of {key!r} is not linearizable up to its {len(history)}th operation")
-        self.record.excused[Excuse.UNDECIDED_HISTORY] += len(judgement.undecided)
+        self.record.tolerated[Tolerated.UNDECIDED_HISTORY] += len(judgement.undecided)
 
 
 def observed(record: Record) -> Iterator[Observed]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 STATES_MAX = 3
 """How often a replica may be sent the state while it catches up. A newer snapshot may replace one in transfer."""
@@ -17,7 +17,7 @@ class Availability(Invariant):
     reason = "A replica that is frozen or has a hung disk must cost no more than one that crashed."
     at_rest = True
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         if final.unserved:
             raise self.no(f"{final.unserved[0]} is not served while a majority runs")
 
@@ -29,7 +29,7 @@ class CatchUp(Invariant):
     reason = "Repeated transfers fill a slow link, and a replica that stays behind serves no client."
     at_rest = True
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         state_bytes = sum(map(len, self.record.padding))
         for replica, sent in enumerate(final.catch_up_bytes):
             if sent > STATES_MAX * state_bytes + LOG_BYTES_MAX:
@@ -46,7 +46,7 @@ class BackToNormal(Invariant):
     reason = "A timer that answers a queue with more work turns a bad second into an outage."
     at_rest = True
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         if final.aftermath is None:
             return
         trigger, back_us, limit_us, copies, copies_max = final.aftermath

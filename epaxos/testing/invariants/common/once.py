@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from epaxos.ids import BatchNumber
 from epaxos.testing.checkers.record import Applied, Incarnation, Outcome, Record
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class AtMostOnce(Invariant):
@@ -31,7 +31,7 @@ class AtMostOnce(Invariant):
     def replaced(self, incarnation: Incarnation) -> None:
         self._seen.pop(incarnation, None)
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         calls = self.record.by_command()
         for incarnation, log in self.record.logs.items():
             found: set[int] = set()

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from epaxos.testing.checkers.commutation import difference
 from epaxos.testing.checkers.record import Applied, Incarnation, Record, Ref
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class EqualOrder(Invariant):
@@ -69,7 +69,7 @@ class Commutation(Invariant):
             self._due *= 2
             self._check(log)
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         self._check(max(self.record.logs.values(), key=len, default=()))
 
     def _check(self, log: Sequence[Applied]) -> None:

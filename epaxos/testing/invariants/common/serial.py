@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Hashable
 
 from epaxos.testing.checkers.record import Call, Outcome
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class StrictlySerializable(Invariant):
@@ -20,7 +20,7 @@ class StrictlySerializable(Invariant):
     name = "strict_serializability"
     reason = "A command that was answered is in front of every command submitted afterwards, everywhere."
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         calls = self.record.by_command()
         states: dict[bytes, Hashable] = {}
         after_writes: dict[bytes, int] = defaultdict(int)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
 from epaxos.testing.checkers.record import EVERYTHING, Call, Incarnation, Outcome, Record, touches
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 _AWAITED = (Outcome.OPEN, Outcome.DONE)
 
@@ -59,7 +59,7 @@ class StreamOrder(Invariant):
                     del state[at - len(log[-1].commands) :]
             self._reads[call.incarnation, call.connection_id].append(_Read(call.number, command, state))
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         self._judge_logged()
         for (incarnation, connection_id), reads in self._reads.items():
             for earlier, later in combinations(sorted(reads, key=lambda read: read.rank), 2):

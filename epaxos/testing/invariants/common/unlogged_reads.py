@@ -5,7 +5,7 @@ from __future__ import annotations
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
 from epaxos.testing.checkers.record import Applied, Call, Incarnation, Record, touches
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class UnloggedReads(Invariant):
@@ -33,7 +33,7 @@ class UnloggedReads(Invariant):
             log = self.record.logs[call.incarnation]
             self._states[call] = log, len(log)
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         writers: dict[bytes, list[Call]] = {}
         for call in self.record.calls:
             for key, writes in touches(call.form.command):

@@ -10,7 +10,7 @@ from epaxos.ids import InstanceId, Vector
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.checkers.record import Incarnation, Record
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class Visibility(Invariant):
@@ -40,7 +40,7 @@ class Visibility(Invariant):
         """True if `a` depends on `b`, directly or through checkpoints."""
         return depends(self._orders[a], b, self._checkpoints)
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         for key, touching in self._touching.items():
             ids = sorted(touching.items())
             for position, (a, a_writes) in enumerate(ids):

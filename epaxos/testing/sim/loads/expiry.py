@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from random import Random
-from typing import Any, Final as FinalName
+from typing import Any, Final
 
 from epaxos.command import READ, Entry
 from epaxos.kv.commands.expiry import SET_FORM
@@ -20,15 +20,15 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
-from epaxos.testing.excuses import Excuse
 from epaxos.testing.invariants import OF_ANY_MACHINE
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.sim.forks import chance, log_between
 from epaxos.testing.sim.world import Play
+from epaxos.testing.tolerated import Tolerated
 
-_LIFETIME_MS: FinalName = (1, 2_000)
-_GONE: FinalName = bulk(None)
+_LIFETIME_MS: Final = (1, 2_000)
+_GONE: Final = bulk(None)
 
 
 class _Source:
@@ -83,7 +83,7 @@ class GoneForGood(Invariant):
     name = "gone_for_good"
     reason = "A lock that a client has seen free must not turn out to be taken by an earlier holder."
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         histories: dict[bytes, list[Operation]] = defaultdict(list)
         replies = {_value(call) for call in self.record.calls}
         for call in self.record.calls:
@@ -101,7 +101,7 @@ class GoneForGood(Invariant):
             if verdict is Verdict.BROKEN:
                 raise self.no(f"a value of {key!r} came back, or an older one was read")
             if verdict is Verdict.UNDECIDED:
-                self.record.excused[Excuse.UNDECIDED_HISTORY] += 1
+                self.record.tolerated[Tolerated.UNDECIDED_HISTORY] += 1
 
 
 def _value(call: Call) -> bytes | None:

@@ -47,8 +47,8 @@ def leased_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
     return replace(
         swarm,
         fault_us=swarm.fault_us * times,
-        strikes=tuple(
-            each._replace(at_us=each.at_us * times, lasts_us=each.lasts_us * times) for each in swarm.strikes
+        fault_schedule=tuple(
+            each._replace(at_us=each.at_us * times, lasts_us=each.lasts_us * times) for each in swarm.fault_schedule
         ),
         betrayals=tuple(each._replace(at_us=each.at_us * times) for each in swarm.betrayals),
         limits=swarm.limits._replace(internal=internal),
@@ -90,7 +90,7 @@ class LeaseUser:
             world.at(between(rng, 0, world.swarm.fault_us - 1), action, pick(rng, world.nodes))
         for _ in range(between(rng, 1, 4)):
             fault = pick(rng, (self._freeze, self._isolate, self._isolate, self._shut_down))
-            world.at(between(rng, 0, world.swarm.fault_us // 2), self._strike_a_holder, fault)
+            world.at(between(rng, 0, world.swarm.fault_us // 2), self._fail_a_holder, fault)
         for _ in range(_PIPELINES):
             world.at(between(rng, 0, world.swarm.fault_us - 1), self._pipeline, pick(rng, world.nodes))
 
@@ -149,7 +149,7 @@ class LeaseUser:
             deadline_us = node.mono_us(world.now_us + 10 * self._lease_us)
             node.put(Change(NO_CLIENT, present.successor()._replace(leases=table), deadline_us, is_forced=True))
 
-    def _strike_a_holder(self, fault: Callable[[Node, int], None]) -> None:
+    def _fail_a_holder(self, fault: Callable[[Node, int], None]) -> None:
         """Strike a replica that has a lease, as soon as there is one, and write at the others meanwhile."""
         world, rng = self._world, self._rng
         left_us = world.swarm.fault_us - world.now_us
@@ -157,7 +157,7 @@ class LeaseUser:
         if left_us <= 0:
             return
         if not holders:
-            world.after(self._lease_us // 2, self._strike_a_holder, fault)
+            world.after(self._lease_us // 2, self._fail_a_holder, fault)
             return
         holder, lasts_us = pick(rng, holders), min(between(rng, self._lease_us // 2, 3 * self._lease_us), left_us)
         fault(holder, lasts_us)

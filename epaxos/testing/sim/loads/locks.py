@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Hashable
 from random import Random
-from typing import Final as FinalName
+from typing import Final
 
 from epaxos.client.lock import RELEASE, TOKEN_SUFFIX
 from epaxos.command import READ, Entry
@@ -18,15 +18,15 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.sim.forks import chance, log_between
 from epaxos.testing.sim.world import Play
 
-_LIFETIME_MS: FinalName = (1, 2_000)
-_LOCK: FinalName = b"hot"
-_TOKEN: FinalName = _LOCK + TOKEN_SUFFIX
-_TAKEN: FinalName = re.compile(rb"\*2\r\n:1\r\n:(\d+)\r\n")
+_LIFETIME_MS: Final = (1, 2_000)
+_LOCK: Final = b"hot"
+_TOKEN: Final = _LOCK + TOKEN_SUFFIX
+_TAKEN: Final = re.compile(rb"\*2\r\n:1\r\n:(\d+)\r\n")
 
 
 class _Source:
@@ -75,7 +75,7 @@ class TokensGrow(Invariant):
     name = "tokens_grow"
     reason = "What the lock protects refuses smaller tokens, and must not refuse the present holder."
 
-    def finished(self, final: Final) -> None:
+    def finished(self, final: FinalState) -> None:
         taken = [(call, int(found[1])) for call in self.record.calls if (found := _TAKEN.fullmatch(call.reply or b""))]
         before: list[tuple[int, int]] = []
         """(when the reply came, token)."""

@@ -147,9 +147,9 @@ class Overload:
         writes = Counter(site for (site, _), at_us in self._writes.values() if at_us >= world.now_us - WINDOW_US)
         period_us = min(WINDOW_US, max(writes.values()) * self._interval_us)
         world.network.bytes_per_s = max(1, int(most_bytes * SECOND_US / period_us / self._share))
-        world.after(WINDOW_US + SECOND_US, self._strike)
+        world.after(WINDOW_US + SECOND_US, self._inject)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         world = self._world
         longest_us = 2 * max(map(max, world.swarm.delay_us))  # a batch may take another path after the trigger
         # Most of these medians are from before the links became narrow, and lack the time that a value needs on one.

@@ -28,7 +28,7 @@ from epaxos.testing.machines import (
     new,
     save,
 )
-from epaxos.testing.sim.company import Company
+from epaxos.testing.sim.hooks import WorkloadHooks
 from epaxos.testing.sim.loads.deploy import Deploy
 from epaxos.testing.sim.world import Play, World
 
@@ -60,7 +60,7 @@ class OwnMachine:
             _Model(self._make, self._versions),
             OF_ANY_MACHINE,
             changes=False,
-            company=self._company,
+            hooks=self._hooks,
         )
 
     def _watched(self, make: Make) -> OpaqueMachine:
@@ -70,9 +70,9 @@ class OwnMachine:
         early = drawn if self._first == self._version else known_to(as_version(self._make, self._first), drawn)
         return _Source(drawn, lambda: drawn if self._deploy is None or self._deploy.has_switched else early or drawn)
 
-    def _company(self, world: World) -> Company:
+    def _hooks(self, world: World) -> WorkloadHooks:
         if self._first == self._version:
-            return Company(world)
+            return WorkloadHooks(world)
 
         def ran(incarnation: Incarnation, batch: Batch, version: int) -> None:
             for command in unpack_commands(batch.data, HEADER.size) if batch.name in world.record.ordered else ():

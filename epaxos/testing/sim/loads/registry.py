@@ -22,7 +22,7 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "overload": lambda: KV._replace(name="overload", overloads=True),
     "log": plain_log,
     "versions": versions,
-    "leased-versions": lambda: KV._replace(name="leased-versions", leases=True, company=Deploy),
+    "leased-versions": lambda: KV._replace(name="leased-versions", leases=True, hooks=Deploy),
 }
 """Name -> machine, commands and invariants of one run."""
 _USUAL: Final = (*6 * ("keys",), "leases", "transactions", "lifetimes", "locks", "keys", "keys", "lifetimes")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final as FinalName
+from typing import Any, Final
 
 from epaxos.command import READ, Entry
 from epaxos.kv.commands.operations import pack_args
@@ -21,12 +21,12 @@ from epaxos.machines.interface import BatchMachine
 from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
-from epaxos.testing.invariants.base import Final, Invariant
+from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.sim.forks import chance, pick
 from epaxos.testing.sim.world import Play
 
-_DONE: FinalName = b"*1\r\n+OK\r\n"
-_REFUSED: FinalName = b"*-1\r\n"
+_DONE: Final = b"*1\r\n+OK\r\n"
+_REFUSED: Final = b"*-1\r\n"
 
 
 @dataclass(slots=True)
@@ -141,7 +141,7 @@ def optimistic(make_machine: Callable[[], BatchMachine] = Kv) -> Play:
         def answered(self, call: Call) -> None:
             sources[0].on_outcome(call)
 
-        def finished(self, final: Final) -> None:
+        def finished(self, final: FinalState) -> None:
             written: dict[tuple[bytes, bytes], Call] = {}
             for call in self.record.calls:
                 after = _written(call)

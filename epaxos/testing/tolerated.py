@@ -1,7 +1,7 @@
 """Every outcome that the simulator or a checker lets pass although it is not the best one, each with its reason.
 
 A reason must be one that a user would accept, and the manual must tell of the outcome. Code that lets something pass
-counts it in `Record.excused`, and `epaxos sim --seeds` prints the counts. A count that jumps shows a fault which an
+counts it in `Record.tolerated`, and `epaxos sim --seeds` prints the counts. A count that jumps shows a fault which an
 excuse is hiding.
 
 The random test of operations (`operations/`) runs no invariants of the simulator, and counts nothing. It lets pass:
@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 
 
-class Excuse(enum.Enum):
+class Tolerated(enum.Enum):
     """An outcome, and why it is no violation."""
 
     UNKNOWN_OUTCOME = "a command's outcome is unknown: its replica died, or its client gave up. It counts at most once"

@@ -57,7 +57,7 @@ def break_links(world: World, host: Host) -> None:
             world.network.block(host, other)
         if kind in ("no link", "no calls to the first"):
             world.network.block(other, host)
-        world.trouble(kind, [host, other], partial(world.network.mend, host, other))
+        world.trouble(kind, [host, other], partial(world.network.heal, host, other))
 
 
 def lose_ends(world: World, host: Host) -> None:
@@ -96,7 +96,7 @@ async def fault(world: World, kind: Callable[[World, Host], None]) -> None:
         kind(world, host := world.victim(hosts))
         if world.rng.random() < 0.3:
             await trio.sleep(world.rng.choice([0.1, 1, 3]))
-            world.mend(world.troubles_of(host))
+            world.heal(world.troubles_of(host))
             await trio.sleep(world.rng.choice([0.05, 0.2, 1]))
             kind(world, host)
 
@@ -149,7 +149,7 @@ async def lose_disk(world: World) -> None:
 
 async def wrong_directory(world: World) -> None:
     """Start a voter on an old copy of its directory, or on the directory of another replica. It must refuse."""
-    if not world.is_sound or len(world.cluster.voters) < 2:
+    if not world.is_healthy or len(world.cluster.voters) < 2:
         return
     host, other = world.rng.sample(world.cluster.voters, 2)
     source = world.rng.choice([host, host, other])
@@ -178,7 +178,7 @@ async def wrong_directory(world: World) -> None:
 async def move_disk(world: World) -> None:
     """Move the directory of a voter to a new host. Only the file there has the new addresses."""
     cluster = world.cluster
-    if world.is_sound:
+    if world.is_healthy:
         await world.stop(old := world.rng.choice(cluster.voters))
         new = world.new_host(old.name)
         world.tell(f"$ mv {old.data} {new.data}")
@@ -192,13 +192,13 @@ async def move_disk(world: World) -> None:
 
 async def reset_state(world: World) -> None:
     """Discard the state of one voter, or carelessly of all. Then the advice is to undo one reset."""
-    voters, is_sound = world.cluster.voters, world.is_sound
+    voters, is_healthy = world.cluster.voters, world.is_healthy
     hosts = voters if world.rng.random() < 0.25 else world.rng.sample(voters, min(1, len(voters)))
     await world.stop(*hosts)
     for host in hosts:
         if (await world.run("reset-state", host.data, "--force")).code == 0:
             world.cluster.stateless.add(host.disk)
-    is_undone = len(hosts) > 1 and is_sound and world.rng.random() < 0.7
+    is_undone = len(hosts) > 1 and is_healthy and world.rng.random() < 0.7
     if is_undone:
         await _undo(world, world.rng.choice(hosts))
     for host in hosts:
@@ -228,7 +228,7 @@ async def undo_where_advised(world: World) -> None:
 async def repair(world: World) -> None:
     """End all faults, and start all replicas."""
     misconfigured = [host for host in world.cluster.hosts if world.troubles_of(host, "no password")]
-    world.mend(world.troubles)
+    world.heal(world.troubles)
     await world.stop(*misconfigured)
     for host in world.cluster.hosts:
         if not host.is_running:

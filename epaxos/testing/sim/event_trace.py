@@ -40,12 +40,12 @@ from epaxos.storage.interface import FreeSpace
 from epaxos.testing import events
 from epaxos.testing.byhand import START_US
 from epaxos.testing.checkers.record import Call, Incarnation
+from epaxos.testing.corruption import Flaw
 from epaxos.testing.events import Event
-from epaxos.testing.spoiling import Flaw
 
 
 @dataclass
-class Tape:
+class EventTrace:
     """The events of one run, as they happened."""
 
     events: list[Event] = field(default_factory=list)
@@ -96,9 +96,9 @@ class Tape:
         self._shifts_us[me, mono_us] = self._by_hand_us[me] - mono_us
         self._clocks[me] = mono_us
 
-    def spoiled(self, me: ReplicaId, key: bytes, flaw: Flaw | None) -> None:
+    def corrupted(self, me: ReplicaId, key: bytes, flaw: Flaw | None) -> None:
         """Record that a stored record is damaged, or sound again."""
-        self.events.append(events.Spoil(me, key, flaw))
+        self.events.append(events.Corrupt(me, key, flaw))
 
     def cut(self) -> None:
         """Record that the last turn began an epoch, such as one with a core, or that a start was refused."""

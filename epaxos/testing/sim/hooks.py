@@ -7,7 +7,7 @@ from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.node import Node
 
 
-class Company:
+class WorkloadHooks:
     """The hooks that `World` calls. This class itself does nothing."""
 
     def __init__(self, world: SimCluster) -> None:

@@ -1,4 +1,4 @@
-"""Damaged records for simulated replicas. The engine reads through `SpoiledLog`, and the invariants read the disk."""
+"""Damaged records for simulated replicas. The engine reads through `CorruptLog`, and the invariants read the disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from epaxos.protocols.interface import LogView
 from epaxos.protocols.registry import spec_of
 from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.interface import WriteBatch
-from epaxos.storage.records import check_beside, frame, spoiled
+from epaxos.storage.records import check_beside, corrupt_record_error, frame
 
 
 class Flaw(enum.Enum):
@@ -30,7 +30,7 @@ Flaws = dict[bytes, Flaw]
 """The damaged records of one disk, by their keys."""
 
 
-class SpoiledLog:
+class CorruptLog:
     """A `LogView` with damaged records. `met` is told of each read that fails."""
 
     def __init__(self, log: LogView, flaws: Flaws, met: Callable[[SpoiledRecord], None] = lambda _: None) -> None:
@@ -51,7 +51,7 @@ class SpoiledLog:
         flaw = self._flaws.get(key)
         try:
             if flaw is Flaw.VALUE:
-                raise spoiled(key)
+                raise corrupt_record_error(key)
             if flaw is Flaw.KEY:
                 check_beside([(key[:-1] + bytes([key[-1] ^ 1]), frame(key, value))])
         except SpoiledRecord as error:
@@ -72,8 +72,8 @@ def overwrite(flaws: Flaws, batch: WriteBatch) -> None:
 
 
 @contextmanager
-def unspoiled(flaws: Flaws) -> Iterator[None]:
-    """Let an observer read through the `SpoiledLog` with these flaws, as if no record were damaged."""
+def uncorrupted(flaws: Flaws) -> Iterator[None]:
+    """Let an observer read through the `CorruptLog` with these flaws, as if no record were damaged."""
     damaged = flaws.copy()
     flaws.clear()
     try:
