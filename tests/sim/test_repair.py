@@ -1,7 +1,7 @@
 """Records are damaged at random under all five protocols, also while a replica is down. Engines run by hand.
 
-After a repair a restart reads no damaged record, and no acknowledged write is lost. `python -m tests.sim.test_repair N`
-runs N seeds.
+Half of the records were damaged and repaired once before. After a repair a restart reads no damaged record, and no
+acknowledged write is lost. `python -m tests.sim.test_repair N` runs N seeds.
 """
 
 import random
@@ -40,8 +40,23 @@ def spoil(cluster, i, key):
     cluster.turn(i, Damaged(key))
 
 
+def spoil_briefly(cluster, i, key):
+    """Let a record read wrong once. Its repair ends without a compaction, so the replica still needs the record."""
+    cluster.spoil(i, key)
+    cluster.find(i, key)
+    cluster.spoil(i, key, None)
+    cluster.turn(i, Scrubbed())  # this scrub has found the damage
+    cluster.turn(i, Scrubbed())
+    assert key not in pending(cluster, i)
+
+
 def pending(cluster, i):
     return set(cluster.sites[i].engine.repair.pending)
+
+
+def is_reported(cluster, i, key):
+    """True if the replica is repairing the record, or no longer needs it."""
+    return key in pending(cluster, i) or cluster.sites[i].engine.repair._is_garbage(key)
 
 
 def replaceable(cluster, i):
@@ -79,7 +94,10 @@ def run_seed(seed):
     for i in up:
         keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
         for key in rng.sample(keys, rng.randrange(1, 3)):
+            if rng.random() < 0.5:
+                spoil_briefly(cluster, i, key)
             spoil(cluster, i, key)
+            assert is_reported(cluster, i, key), f"seed {seed}: the damage to {key!r} is ignored"
             damaged.append((i, key))
     if rng.random() < 0.5:
         write(up)
