@@ -66,6 +66,17 @@ def replaceable(cluster, i):
     return [key for key in keys if snapshot_of(key) or (key[:1] in b"aicl" and len(key) > 1) or key[:2] in b"ev ep"]
 
 
+def damage_some(cluster, i, rng):
+    """Damage one or two records of a replica, and yield their keys."""
+    keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
+    for key in rng.sample(keys, rng.randrange(1, 3)):
+        if rng.random() < 0.5:
+            spoil_briefly(cluster, i, key)
+        spoil(cluster, i, key)
+        assert is_reported(cluster, i, key), f"the damage to {key!r} is ignored"
+        yield key
+
+
 def run_seed(seed):
     rng, written, damaged = random.Random(seed), {}, []
     protocol = PROTOCOLS[seed % 5]
@@ -92,13 +103,7 @@ def run_seed(seed):
         cluster.crash(i)
         run(cluster, 4)
     for i in up:
-        keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
-        for key in rng.sample(keys, rng.randrange(1, 3)):
-            if rng.random() < 0.5:
-                spoil_briefly(cluster, i, key)
-            spoil(cluster, i, key)
-            assert is_reported(cluster, i, key), f"seed {seed}: the damage to {key!r} is ignored"
-            damaged.append((i, key))
+        damaged += [(i, key) for key in damage_some(cluster, i, rng)]
     if rng.random() < 0.5:
         write(up)
     for _ in range(300):
