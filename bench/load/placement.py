@@ -9,13 +9,13 @@ from typing import Final
 
 from epaxos.bench.load.workload import CellLoad
 from epaxos.membership.plan import Plan
-from epaxos.protocols.epaxos.fixed_quorum import FOUNDING_US
+from epaxos.protocols.epaxos.fixed_quorum import BOOTSTRAP_US
 from epaxos.protocols.registry import EPAXOS, RAFT, ProtocolSpec, spec_of
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.topology import Matrix, planner
 from epaxos.topology.leases import leased
 
-FIXED_WITHIN_US: Final = 2 * FOUNDING_US
+FIXED_WITHIN_US: Final = 2 * BOOTSTRAP_US
 """The time that a new cluster stays idle, at most, to choose the fixed quorum that the plan assumes. Under load that
 choice would delay all commands for some round trips, once in the life of the cluster."""
 

@@ -177,7 +177,7 @@ class TlsStream(trio.abc.Stream):
             return False
         self._broken = why
         if self._endpoint is not None:
-            self._endpoint.carrier.end(why)
+            self._endpoint.transport.end(why)
         return True
 
     async def carry(self, carry: Carry, endpoint: Endpoint, rest: bytes) -> str:
@@ -253,11 +253,11 @@ class _Encrypted(Endpoint):
 
     def release(self) -> None:
         """Let go of the buffers at the end. Endpoints and their carrier form cycles, which wait for a collection."""
-        self.carrier, self._waiting = Endpoint.carrier, b""
+        self.transport, self._waiting = Endpoint.transport, b""
 
     def received(self, data: bytes) -> None:
         if self._rest is not None:
-            self._inner.carrier, rest, self._rest = self.carrier, self._rest, None
+            self._inner.transport, rest, self._rest = self.transport, self._rest, None
             if rest:
                 self._inner.received(rest)
         try:
@@ -284,7 +284,7 @@ class _Encrypted(Endpoint):
         try:
             self.received(b"")
         except ProtocolError as error:
-            self.carrier.end(str(error))
+            self.transport.end(str(error))
             return False
         return True
 
@@ -302,7 +302,7 @@ class _Encrypted(Endpoint):
         try:
             records = self._cipher.encrypt(text)
         except ssl.SSLError as error:
-            self.carrier.end(f"TLS: {cause(error)}")
+            self.transport.end(f"TLS: {cause(error)}")
             return b""
         self._plain_bytes, self._record_bytes = len(text), len(records)
         return records
@@ -326,7 +326,7 @@ async def until_outdated(stream: trio.abc.Stream) -> None:
         await trio.sleep_forever()
 
 
-def transport(stream: trio.abc.Stream) -> trio.abc.Stream:
+def underlying(stream: trio.abc.Stream) -> trio.abc.Stream:
     """Return the stream underneath a `TlsStream`. Any other stream is returned as it is."""
     return stream.under if isinstance(stream, TlsStream) else stream
 

@@ -363,12 +363,12 @@ async def test_a_coalesced_command_holds_back_no_earlier_reply(autojump_clock, s
 async def test_a_connection_ends_only_behind_its_coalesced_command(autojump_clock, site, monkeypatch, ends_by):
     crowd = Crowd(site, monkeypatch, 2)
     connection = crowd.connections[1]
-    connection.carrier = Mock()
+    connection.transport = Mock()
     crowd.send("SET a 1", "INCR k")
     crowd.send("", "QUIT") if ends_by == "QUIT" else connection.input_ended()
-    assert connection.outgoing() == b"" and not connection.carrier.end.called
+    assert connection.outgoing() == b"" and not connection.transport.end.called
     assert (await crowd.replies())[1] == b":1\r\n" + b"+OK\r\n" * (ends_by == "QUIT")
-    assert connection.has_more and connection.outgoing() == b"" and connection.carrier.end.called
+    assert connection.has_more and connection.outgoing() == b"" and connection.transport.end.called
 
 
 async def test_clients_that_return_one_by_one_share_the_submission_of_their_round(autojump_clock, site, monkeypatch):

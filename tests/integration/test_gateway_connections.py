@@ -29,10 +29,10 @@ Line = tuple[FakeReplica, TlsStream]
 @pytest.fixture(params=product(["loop", "tasks"], ["plain", "tls"]), ids="-".join)
 async def line(request: pytest.FixtureRequest, securities: dict[str, Security]) -> AsyncIterator[Line]:
     """A TCP connection to a gateway, under each carrier, with and without TLS."""
-    (carrier, security), replica = request.param, FakeReplica()
+    (transport, security), replica = request.param, FakeReplica()
     replica.tls = securities[security].port()
     with closing(Loop()) as loop:
-        gateway = Gateway(replica, LimitsConfig(), carry=loop.carry if carrier == "loop" else carry)
+        gateway = Gateway(replica, LimitsConfig(), carry=loop.carry if transport == "loop" else carry)
         async with await listener() as port, connect(port) as under, trio.open_nursery() as nursery:
             nursery.start_soon(loop.run, lambda: None)
             nursery.start_soon(gateway.serve, await port.accept())

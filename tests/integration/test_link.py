@@ -145,9 +145,9 @@ class Node:
 
 
 @pytest.fixture(autouse=True)
-def short_founding(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_bootstrap(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many nodes here call no peer, so no call ends their wait."""
-    monkeypatch.setattr(rollback_check, "FOUNDING_US", rollback_check.INTRODUCE_US)
+    monkeypatch.setattr(rollback_check, "BOOTSTRAP_US", rollback_check.INTRODUCE_US)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""One loop for all sockets, plain or encrypted: its turns, and when it reads. `test_carriers.py` has the bytes."""
+"""One loop for all sockets, plain or encrypted: its turns, and when it reads. `test_transports.py` has the bytes."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class Echo(Endpoint):
         if data == b"bad":
             raise ProtocolError("this is no echo")
         if data == b"stop":
-            self.carrier.end("asked to stop")
+            self.transport.end("asked to stop")
         self._waiting += data
-        self.carrier.wake()
+        self.transport.wake()
 
     def outgoing(self) -> bytes:
         data, self._waiting = self._waiting, b""
@@ -111,7 +111,7 @@ async def test_an_ended_connection_holds_no_unsent_bytes_until_the_collector_run
         while not echo.taken:
             await trio.testing.wait_all_tasks_blocked()
         assert sys.getrefcount(reply) > holders
-        echo.carrier.end()
+        echo.transport.end()
         await trio.testing.wait_all_tasks_blocked()
         assert sys.getrefcount(reply) == holders
 
@@ -186,7 +186,7 @@ async def test_a_broken_connection_ends_also_while_it_is_held(pair):
         nursery.start_soon(carry)
         await near.send_all(b"a")
         assert await near.receive_some() == b"a"
-        echo.carrier.hold()
+        echo.transport.hold()
         reset(near.under)
         await ended.wait()
 
@@ -232,10 +232,10 @@ async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(
             turns.append(len(turns))
             if len(turns) == 1:
                 for end in ends[:2] * 2:
-                    end.carrier.wake(urgent=False)
-                ends[2].carrier.wake()
+                    end.transport.wake(urgent=False)
+                ends[2].transport.wake()
             elif len(turns) == 2:
-                ends[2].carrier.wake()
+                ends[2].transport.wake()
 
     async with pair() as (_, a), pair() as (_, b), pair() as (_, c), running(turn) as (loop, nursery):
         for end, stream in zip(ends, (a, b, c), strict=True):
@@ -253,7 +253,7 @@ class Dozing(Echo):
     def received(self, data: bytes) -> None:
         super().received(data)
         if data != b"stay":
-            self.carrier.doze()
+            self.transport.doze()
 
 
 async def test_a_dozing_connection_is_read_only_when_its_time_comes(pair):

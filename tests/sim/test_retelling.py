@@ -18,7 +18,7 @@ from epaxos.testing.checkers.record import Violation
 from epaxos.testing.invariants import ALL, Agreement, Convergence
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import differences
-from epaxos.testing.scenarios.from_seed import Reduction, as_scenario, event_trace
+from epaxos.testing.scenarios.from_seed import Reduction, as_scenario, recorded_script
 from epaxos.testing.scenarios.replay import Replay, Script
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.shrinking import shrink
@@ -45,7 +45,7 @@ def test_a_tape_played_by_hand_is_the_same_run(protocol: str, n: int) -> None:
     """Message by message; what a replica sends depends on all that it has taken, and when."""
     told = 0
     for seed in range(4):
-        script = event_trace(seed, protocol=protocol, n=n)
+        script = recorded_script(seed, protocol=protocol, n=n)
         replay = Replay(script, SOUND)
         assert replay.run() is None
         assert replay.happened == script.events
@@ -54,7 +54,7 @@ def test_a_tape_played_by_hand_is_the_same_run(protocol: str, n: int) -> None:
 
 
 def test_what_cannot_happen_does_not() -> None:
-    script = event_trace(3, protocol="epaxos", n=3)
+    script = recorded_script(3, protocol="epaxos", n=3)
     nobody_asks = [event for event in script.events if not isinstance(event, events.Turn)]
     replay = Replay(Script(script.settings, nobody_asks), SOUND)
     assert replay.run() is None
@@ -104,7 +104,7 @@ def test_a_world_that_does_not_come_to_rest_has_no_scenario(
 
 
 def test_what_the_events_do_not_break_has_no_scenario() -> None:
-    script = event_trace(3, protocol="epaxos", n=3)
+    script = recorded_script(3, protocol="epaxos", n=3)
     assert not Reduction(script, Violation(Agreement.name, "somebody dreamt it")).run()
 
 

@@ -40,16 +40,16 @@ def test_only_one_module_depends_on_the_system():
 
 
 def test_a_bell_is_readable_from_its_ring_until_it_is_cleared():
-    bell = system.Bell()
+    wakeup = system.WakeupFd()
     for _ in range(2):
-        assert not system.wait_ready(bell.fd, within_s=0)
-        bell.ring()
-        bell.ring()
-        assert system.wait_ready(bell.fd)
-        bell.clear()
+        assert not system.wait_ready(wakeup.fd, within_s=0)
+        wakeup.wake()
+        wakeup.wake()
+        assert system.wait_ready(wakeup.fd)
+        wakeup.clear()
     with pytest.raises(BlockingIOError):
-        bell.clear()
-    bell.close()
+        wakeup.clear()
+    wakeup.close()
 
 
 @pytest.mark.parametrize("number, advice", [(errno.EINVAL, "a local disk"), (errno.EROFS, "is mounted")])

@@ -64,7 +64,7 @@ class Failover:
         deadline, only to end as unknown.
         """
         while self._closing:
-            self._closing.pop().carrier.end()
+            self._closing.pop().transport.end()
         if not self._sites.has_failed:
             self._close_us = at_us + SPREAD_US
         elif self._close_us is not None and at_us >= self._close_us:

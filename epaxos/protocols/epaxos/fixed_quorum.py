@@ -61,7 +61,7 @@ STEADY_US: Final = 600_000_000
 
 The end of an epoch delays all commands by about three round trips.
 """
-FOUNDING_US: Final = 4_000_000
+BOOTSTRAP_US: Final = 4_000_000
 """The time for which a new cluster must be connected, far apart and idle before it gets a fixed quorum without
 contention.
 
@@ -69,7 +69,7 @@ That is eight pings, so a busy machine does not pass for a distant one.
 """
 APART_US: Final = 50_000
 """The round trip to the farthest voter from which on that is done. Below it, a later change of epoch costs little."""
-FOUNDING_SINCE: Final = 4
+BOOTSTRAP_SINCE: Final = 4
 """The cluster version from which on that is done. A cluster changes no epoch by itself for being half upgraded."""
 FAR_US: Final = 10_000_000
 """The round trip of a link that neither end has measured, or to a replica that is silent. It rules the link out."""
@@ -159,7 +159,7 @@ class Chooser:
         if self._began_us is None:
             self._began_us = now_us
         seen, scheduled = self._contention.seen - self._counts[0], self._contention.scheduled - self._counts[1]
-        is_contended = self._is_founding() or scheduled >= max(SCHEDULED_MIN, SHARE_MIN * seen)
+        is_contended = self._is_bootstrapping() or scheduled >= max(SCHEDULED_MIN, SHARE_MIN * seen)
         if now_us < self._period_us and (self._has_asked or not is_contended):
             return
         if self._answers:
@@ -176,13 +176,13 @@ class Chooser:
         else:
             self._unhappy_us = None
 
-    def _is_founding(self) -> bool:
+    def _is_bootstrapping(self) -> bool:
         """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command.
 
         All voters must be well, so that the choice sees every site. The own entry is then the only 0 of the row.
         """
         state, seen = self.state, self._contention.seen
-        if not self._is_new or state.now.version < FOUNDING_SINCE:
+        if not self._is_new or state.now.version < BOOTSTRAP_SINCE:
             return False
         row = self._row()
         if row.count(0) > 1 or max(row) < APART_US or not self._contention.gains():
@@ -190,7 +190,7 @@ class Chooser:
             return False
         if self._idle is None or self._idle[1] != seen:
             self._idle = state.now.mono_us, seen
-        return state.now.mono_us - self._idle[0] >= FOUNDING_US
+        return state.now.mono_us - self._idle[0] >= BOOTSTRAP_US
 
     def _row(self) -> Vector:
         """Return the round trip to each replica, with 0 for one that is unlinked, unmeasured or avoided.

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import trio
 
 from epaxos.errors import ProtocolError
-from epaxos.net.endpoint import Carrier, Endpoint
+from epaxos.net.endpoint import Endpoint, Transport
 from epaxos.runtime.clock import now_us
 from epaxos.testing.operations.agenda import Agenda
 
@@ -31,7 +31,7 @@ class Path:
     """The connections that were opened in this direction."""
 
 
-class Socket(trio.abc.Stream, Carrier):
+class Socket(trio.abc.Stream, Transport):
     """One end of a connection, which sends on `path`. Sending never waits."""
 
     other: Socket
@@ -144,7 +144,7 @@ class Socket(trio.abc.Stream, Carrier):
 
     async def carry(self, endpoint: Endpoint, rest: bytes = b"") -> str:
         """As `endpoint.carry`."""
-        endpoint.carrier = self
+        endpoint.transport = self
         if rest:
             self._arriving.appendleft((0, rest))
         try:
@@ -158,22 +158,22 @@ class Socket(trio.abc.Stream, Carrier):
         return self._why
 
     def wake(self, *, urgent: bool = True) -> None:
-        """As `Carrier.wake`."""
+        """As `Transport.wake`."""
         if not self._is_woken:
             self._is_woken = True
             self._agenda.add(0, self._flush)
 
     def hold(self) -> None:
-        """As `Carrier.hold`."""
+        """As `Transport.hold`."""
         self._is_held = True
 
     def resume(self) -> None:
-        """As `Carrier.resume`."""
+        """As `Transport.resume`."""
         self._is_held = False
         self._agenda.add(0, self.deliver)
 
     def end(self, why: str = "") -> None:
-        """As `Carrier.end`."""
+        """As `Transport.end`."""
         self._carried, self._why = None, self._why or why
         self._changed.unpark_all()
 

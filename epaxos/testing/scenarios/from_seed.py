@@ -44,7 +44,7 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
         raise ScenarioError("a scenario file has no lease table: write the case in tests/sim/test_lease_safety.py")
     if play.hooks is not WorkloadHooks:
         raise ScenarioError("a scenario file has only the key-value machine, without consumers or a deploy")
-    script = event_trace(
+    script = recorded_script(
         result.seed,
         protocol=result.protocol,
         n=result.n,
@@ -65,7 +65,7 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
     )
 
 
-def event_trace(
+def recorded_script(
     seed: int,
     *,
     protocol: str,

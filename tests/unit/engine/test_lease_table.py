@@ -19,17 +19,17 @@ from epaxos.engine.leases.leased_keys import Prefixes
 from epaxos.errors import ProtocolError
 from tests.support.kv import batch, command
 
-FOUNDING = Configuration.founding("raft", "ABC")
+INITIAL = Configuration.founding("raft", "ABC")
 TABLE = LeaseTable((LeasedPrefix(b"eu:", ("A", "C")), LeasedPrefix(b"flags:")), 2_000_000)
 
 
 def test_a_configuration_without_a_table_has_the_released_encoding() -> None:
     released = [0, "raft", [[at, name, "", "", ""] for at, name in enumerate("ABC")], 3, "", b"", [], 0, 0, False, None]
-    assert FOUNDING.encode() == cbor2.dumps(released)
+    assert INITIAL.encode() == cbor2.dumps(released)
 
 
 def test_a_table_is_decoded_as_it_was_encoded() -> None:
-    configuration = FOUNDING._replace(leases=TABLE._replace(revoked=(("C", SILENT),), is_automatic=True))
+    configuration = INITIAL._replace(leases=TABLE._replace(revoked=(("C", SILENT),), is_automatic=True))
     decoded = Configuration.decode(configuration.encode())
     assert decoded == configuration
     assert decoded.is_automatic
@@ -43,7 +43,7 @@ def test_a_table_is_decoded_as_it_was_encoded() -> None:
 )  # fmt: skip
 def test_a_malformed_table_is_not_decoded(table: object) -> None:
     with pytest.raises(ProtocolError):
-        Configuration.decode(cbor2.dumps([*cbor2.loads(FOUNDING.encode()), table]))
+        Configuration.decode(cbor2.dumps([*cbor2.loads(INITIAL.encode()), table]))
 
 
 @pytest.mark.parametrize(
@@ -58,11 +58,11 @@ def test_a_malformed_table_is_not_decoded(table: object) -> None:
     ],
 )
 def test_a_bad_table_is_refused_with_its_cause(table: LeaseTable, cause: str) -> None:
-    assert cause in FOUNDING.successor()._replace(leases=table).refusal_reason(FOUNDING)
+    assert cause in INITIAL.successor()._replace(leases=table).refusal_reason(INITIAL)
 
 
 def test_the_name_of_a_removed_holder_stays_for_its_replacement() -> None:
-    before = FOUNDING._replace(leases=TABLE)
+    before = INITIAL._replace(leases=TABLE)
     without = before.successor(voters=before.voters[:2])
     replaced = without.successor(voters=(*without.voters, Member(NO_MEMBER, "C")))
     assert (without.refusal_reason(before), replaced.refusal_reason(without)) == ("", "")

@@ -20,24 +20,24 @@ WORKERS = list(dict.fromkeys((PureWorker, syncer._WORKER)))
 
 
 @pytest.fixture
-def bell() -> Iterator[system.Bell]:
-    with closing(system.Bell()) as new:
+def wakeup() -> Iterator[system.WakeupFd]:
+    with closing(system.WakeupFd()) as new:
         yield new
 
 
 @pytest.mark.parametrize("worker", WORKERS)
 def test_writes_are_on_the_disk_in_order_once_they_are_counted(
-    worker: type[Worker], bell: system.Bell, tmp_path: Path
+    worker: type[Worker], wakeup: system.WakeupFd, tmp_path: Path
 ) -> None:
     fd = os.open(tmp_path / "log", os.O_RDWR | os.O_CREAT)
-    thread = Syncer(fd, bell, on_error=pytest.fail, worker=worker)
+    thread = Syncer(fd, wakeup, on_error=pytest.fail, worker=worker)
     seen = [0]
     for number in range(500):
         thread.write(number // 2 * 10, b"%010d" % number)
         seen.append(thread.progress().synced)
     while thread.progress().synced < 500:
-        system.wait_ready(bell.fd)
-        bell.clear()
+        system.wait_ready(wakeup.fd)
+        wakeup.clear()
         seen.append(thread.progress().synced)
     assert seen == sorted(seen)
     assert 1 <= thread.progress().syncs <= 500
@@ -50,12 +50,12 @@ def test_writes_are_on_the_disk_in_order_once_they_are_counted(
 
 @pytest.mark.parametrize("worker", WORKERS)
 def test_an_error_ends_the_thread_and_nothing_later_counts(
-    worker: type[Worker], bell: system.Bell, tmp_path: Path
+    worker: type[Worker], wakeup: system.WakeupFd, tmp_path: Path
 ) -> None:
     (tmp_path / "log").touch()
     fd = os.open(tmp_path / "log", os.O_RDONLY)
     errors: list[OSError] = []
-    thread = Syncer(fd, bell, on_error=errors.append, worker=worker)
+    thread = Syncer(fd, wakeup, on_error=errors.append, worker=worker)
     thread.write(0, b"lost")
     thread.close()
     thread.write(4, b"lost")

@@ -62,8 +62,8 @@ def run(file_class, seed, path, monkeypatch):
     monkeypatch.setattr(wal_file, "Syncer", disk.start_syncer)
     monkeypatch.setattr(wal, "AHEAD_PAGES", 2)
     with (
-        contextlib.closing(system.Bell()) as bell,
-        contextlib.closing(file_class(path / "log", Wal(INCARNATION, 1 << 21), bell, lambda: None)) as file,
+        contextlib.closing(system.WakeupFd()) as wakeup,
+        contextlib.closing(file_class(path / "log", Wal(INCARNATION, 1 << 21), wakeup, lambda: None)) as file,
     ):
         while len(ends) <= BATCHES or disk.queued:
             if len(ends) <= BATCHES and (not disk.queued or rng.random() < 0.4):

@@ -31,13 +31,13 @@ NOISE = random.Random(1).randbytes(2 * FULL_BYTES)
 
 
 @asynccontextmanager
-async def carrying(carrier):
+async def carrying(transport):
     """Yield the function that carries a connection, and a nursery that ends with the block."""
     with closing(Loop()) as loop:
         async with trio.open_nursery() as nursery:
             loop.may_doze = True
             nursery.start_soon(loop.run, loop.read_dozing)
-            yield (loop.carry if carrier == "loop" else carry), nursery
+            yield (loop.carry if transport == "loop" else carry), nursery
             nursery.cancel_scope.cancel()
 
 
@@ -58,7 +58,7 @@ class Talker(Endpoint):
 
     def say(self, data, how="urgent"):
         self._queue.append((now_us() + 2_000 if how == "due later" else 0, data))
-        self.carrier.wake(urgent=how != "not urgent")
+        self.transport.wake(urgent=how != "not urgent")
 
     def received(self, data):
         assert not self.ends, "input after its end"
@@ -90,7 +90,7 @@ async def talk(case, security):
     async with (
         line(security, first) as (near, far),
         line(security, b"!") as (other, others_far),
-        carrying(case["carrier"]) as (carries, nursery),
+        carrying(case["transport"]) as (carries, nursery),
     ):
         talker, neighbour = Talker(tells_the_end=case["tells the end"]), Talker(tells_the_end=True)
         rest = await far.receive_some(1) if case["read before"] else b""  # as the handshake of peers leaves it
@@ -125,15 +125,15 @@ async def talk(case, security):
 
         async with trio.open_nursery() as sending:
             if case["held"]:
-                talker.carrier.hold()
+                talker.transport.hold()
             sending.start_soon(send)
             await neighbour_is_served()
             if case["dozes"]:
-                talker.carrier.doze()
+                talker.transport.doze()
                 await neighbour_is_served()
             if case["held"]:  # a task may be in the middle of one read
-                assert len(talker.heard) - len(first) <= (case["carrier"] == "tasks") * READ_BYTES
-                talker.carrier.resume()
+                assert len(talker.heard) - len(first) <= (case["transport"] == "tasks") * READ_BYTES
+                talker.transport.resume()
         await eventually(lambda: len(talker.heard) >= len(first) + case["input"])
         assert talker.heard == first + NOISE[3 : 3 + case["input"]]
 
@@ -145,11 +145,11 @@ async def talk(case, security):
             await eventually(lambda: talker.sent_bytes == talker.given_bytes)
             await eventually(lambda: talker.ends or case["end"] == "by the endpoint")
             if case["held"]:  # an endpoint resumes whenever it has room again, also after the end of its input
-                talker.carrier.hold()
-                talker.carrier.resume()
+                talker.transport.hold()
+                talker.transport.resume()
                 await neighbour_is_served()
             assert talker.why is None, "a half-closed client may still wait for replies"
-            talker.carrier.end(CLOSED)
+            talker.transport.end(CLOSED)
             await eventually(lambda: talker.why == CLOSED)
         assert talker.ends <= 1
         await neighbour_is_served()
@@ -158,7 +158,7 @@ async def talk(case, security):
 async def test_all_bytes_arrive_in_order_and_a_stalled_connection_holds_up_no_other(securities):
     pairs = Pairs(
         security=Security.KINDS,
-        carrier=("loop", "tasks"),
+        transport=("loop", "tasks"),
         first=(1, RECORD_BYTES + 1),
         input=SIZES,
         held=(False, True),
@@ -288,7 +288,7 @@ async def test_a_port_keeps_its_limits_and_gets_its_places_back(securities, monk
     monkeypatch.setattr(tcp, "ACCEPTS_MAX", 2)
     pairs = Pairs(
         security=Security.KINDS,
-        carrier=("loop", "tasks"),
+        transport=("loop", "tasks"),
         places=(3, tcp._ROOM_MIN + 2),
         arrival=("one by one", "at once"),
         stranger=("none", "silent", "in its handshake"),
@@ -299,7 +299,7 @@ async def test_a_port_keeps_its_limits_and_gets_its_places_back(securities, monk
     )
     for case in pairs.cases(seed=1, times=1):
         print(case)
-        async with AsyncExitStack() as stack, carrying(case["carrier"]) as (carries, nursery):
+        async with AsyncExitStack() as stack, carrying(case["transport"]) as (carries, nursery):
             listening = await stack.enter_async_context(await listener())
             port = Port(securities[case["security"]], case, carries, listening, stack)
             nursery.start_soon(trio.serve_listeners, port.gateway.serve, [tcp.Eager(listening, port.gateway.room)])
