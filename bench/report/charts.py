@@ -64,8 +64,8 @@ class Series(NamedTuple):
 
     def shown(self) -> list[tuple[Any, float, float, float]]:
         """Return (x, y, the interval's length below y, its length above y) of the points that are drawn."""
-        sound = ((x, y, ends or (y, y)) for x, y, ends, doubt in self.rows() if not doubt)
-        return [(x, y, y - low, high - y) for x, y, (low, high) in sound]
+        trusted = ((x, y, ends or (y, y)) for x, y, ends, doubt in self.rows() if not doubt)
+        return [(x, y, y - low, high - y) for x, y, (low, high) in trusted]
 
 
 class Band(NamedTuple):

@@ -32,7 +32,7 @@ class Histories:
         self.first = last
         """The checkpoint after which no entry is missing."""
         self._chosen: list[tuple[str, History, int, int]] = []
-        while found := next((each for each in held.get(self.first, ()) if _is_sound(*each[1:], self.first)), None):
+        while found := next((each for each in held.get(self.first, ()) if _is_intact(*each[1:], self.first)), None):
             self._chosen.append((*found, self.first))
             self.first = found[2]
             progress(f"checking the history: checkpoint {self.first}")
@@ -50,7 +50,7 @@ def _stretch(history: History, first: int, end: int) -> Iterator[LoggedBatch]:
     return filter(None, history.batches(after, last))
 
 
-def _is_sound(history: History, first: int, end: int) -> bool:
+def _is_intact(history: History, first: int, end: int) -> bool:
     with suppress(StorageError):
         for _ in _stretch(history, first, end):
             pass

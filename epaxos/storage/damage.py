@@ -39,7 +39,7 @@ class CorruptKey(SpoiledRecord):
     """
 
 
-def is_spoiled(records: _Records, key: bytes) -> bool:
+def is_corrupt(records: _Records, key: bytes) -> bool:
     """True if there is a record under this key, and it fails its checksum."""
     try:
         records.get(key)
@@ -71,7 +71,7 @@ def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[by
         except SpoiledRecord as error:
             corrupt = error.key[error.hidden_bytes :]
         yield from ((key, len(value)) for key, value in records.scan(first, corrupt))
-        if is_spoiled(records, corrupt) or records.get(corrupt) is not None:
+        if is_corrupt(records, corrupt) or records.get(corrupt) is not None:
             yield corrupt, 0
         first = corrupt + b"\0"
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.errors import StorageError
-from epaxos.storage.damage import is_spoiled
+from epaxos.storage.damage import is_corrupt
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, corrupt_record_error
 from epaxos.storage.stages import POSITION, Stages
@@ -89,13 +89,13 @@ class MemoryDisk(Store):
         self._check_open()
         found = self._stages.get(key)
         value = self._table.get(key) if found is None else found[0]
-        return None if value is None else _sound(key, value)
+        return None if value is None else _intact(key, value)
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `Store.scan`."""
         self._check_open()
         keys = self._keys[bisect_left(self._keys, first) : bisect_left(self._keys, last)]
-        table = ((key, _sound(key, value)) for key, value in [(key, self._table[key]) for key in keys])
+        table = ((key, _intact(key, value)) for key, value in [(key, self._table[key]) for key in keys])
         return self._stages.scan(table, first, last)
 
     def close(self) -> None:
@@ -205,7 +205,7 @@ class MemoryDisk(Store):
 
     def damage(self, key: bytes) -> None:
         """Make the durable record of `key` fail its checksum from now on. Raises KeyError if there is none."""
-        if not is_spoiled(self, key) and self.get(key) is None:
+        if not is_corrupt(self, key) and self.get(key) is None:
             raise KeyError(key)
         self._replace(key, _DAMAGED)
 
@@ -252,7 +252,7 @@ class MemoryDisk(Store):
             raise StorageError("the store is closed")
 
 
-def _sound(key: bytes, value: bytes) -> bytes:
+def _intact(key: bytes, value: bytes) -> bytes:
     if value is _DAMAGED:
         raise corrupt_record_error(key)
     return value

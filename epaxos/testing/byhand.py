@@ -272,7 +272,7 @@ class ByHand:
         """Return the executor for that incarnation of site `i`: this one, or a wrapper around it."""
         return executor
 
-    def spoil(self, i: ReplicaId, key: bytes, flaw: Flaw | None = Flaw.VALUE) -> None:
+    def corrupt(self, i: ReplicaId, key: bytes, flaw: Flaw | None = Flaw.VALUE) -> None:
         """Damage a record of site `i`, or with None mend it."""
         self.flaws[i].pop(key, None)
         if flaw is not None:

@@ -319,13 +319,13 @@ async def test_a_large_key_is_whole_although_a_command_of_its_pipeline_fails(
     source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, count: int
 ) -> None:
     source.rpush("list", *(f"{number:040}" for number in range(count)))
-    real, word, struck = redis_connection.Connection.exchange, fault.replace("deleted", "RPUSH").encode(), []
+    real, word, injected = redis_connection.Connection.exchange, fault.replace("deleted", "RPUSH").encode(), []
 
     async def exchange(self: redis_connection.Connection, commands: list[bytes]) -> list[Any]:
         places = [at for at, each in enumerate(commands) if each.split(b"\r\n")[2] == word]
-        if struck or not places:
+        if injected or not places:
             return await real(self, commands)
-        struck.append(at := places[len(places) // 2])
+        injected.append(at := places[len(places) // 2])
         instead = b"FLUSHALL\r\n" if fault == "deleted" else b"DISCARD\r\n"
         replies = await real(self, [*commands[:at], instead, *commands[at + 1 :]])
         replies[at] = 1 if fault == "deleted" else hiredis.ReplyError("BUSY not applied")
@@ -333,7 +333,7 @@ async def test_a_large_key_is_whole_although_a_command_of_its_pipeline_fails(
 
     monkeypatch.setattr(redis_connection.Connection, "exchange", exchange)
     assert await run_here(source, tmp_path) == 0
-    assert struck and store.keys() == [b"list"] and store.ttl("list") == -1
+    assert injected and store.keys() == [b"list"] and store.ttl("list") == -1
     assert store.lrange("list", 0, -1) == source.lrange("list", 0, -1)
 
 

@@ -19,7 +19,7 @@ def is_repaired(_, status):
     return status["scrub"]["repaired"] > 0 and not status["damage"]
 
 
-def spoil(cluster, name):
+def corrupt(cluster, name):
     file = cluster.spec.directory / name / "records" / "data.mdb"
     with cluster.frozen(name), file.open("r+b") as opened:
         data, at = opened.read(), -1
@@ -45,7 +45,7 @@ async def test_the_command_says_what_each_replica_has_found(tmp_path):
         assert await scrub(cluster) == (0, dict.fromkeys(NAMES, "sound"))
         await cluster.stop("VA")
         await cluster.stop("IR")
-        spoil(cluster, "CA")
+        corrupt(cluster, "CA")
         assert await scrub(cluster) == (1, {"CA": "damaged", "VA": "unchecked", "IR": "unchecked"})
         await cluster.launch("VA")
         await cluster.wait_until("CA", is_repaired, within_s=WITHIN_S, what="repair its damage")
@@ -66,11 +66,11 @@ async def test_every_copy_of_a_value_is_damaged_and_none_is_lost(tmp_path, proto
         for name in NAMES:  # under Raft, a replica reads its log again only once it has a leader
             assert await cluster.ask(name, "GET", "k") == VALUE.encode()
         for name in NAMES:
-            spoil(cluster, name)
+            corrupt(cluster, name)
         for name in NAMES:
-            is_sound = await scrub(cluster, "--at", name) == (0, {name: "sound"})
-            if is_sound and not is_repaired(name, await cluster.status(name)):
-                spoil(cluster, name)  # a commit that was under way can write the page again, from memory
+            is_intact = await scrub(cluster, "--at", name) == (0, {name: "sound"})
+            if is_intact and not is_repaired(name, await cluster.status(name)):
+                corrupt(cluster, name)  # a commit that was under way can write the page again, from memory
             await cluster.wait_until(name, is_repaired, within_s=WITHIN_S, what="repair its damage")
         for name in NAMES:
             await cluster.kill(name)

@@ -34,9 +34,9 @@ async def test_a_proposal_cancelled_at_any_step(autojump_clock: MockClock, clust
             if busy:
                 for name, replica in cluster.replicas.items():
                     nursery.start_soon(outcomes.propose, replica, f"{name} beside {step}".encode())
-            with trio.CancelScope() as scope, at_step(step, scope.cancel) as strike:
+            with trio.CancelScope() as scope, at_step(step, scope.cancel) as instrument:
                 await outcomes.propose(cluster.replicas["CA"], b"struck %d" % step)
-            untouched += not strike.struck
+            untouched += not instrument.injected
         await outcomes.propose(cluster.replicas["CA"], b"behind %d" % step)
     assert step > 20
     assert all(command.startswith(b"struck") for command in outcomes.unknown), "only who was cancelled does not know"
@@ -67,20 +67,20 @@ async def test_what_was_cancelled_before_it_was_proposed_never_happens(autojump_
     assert cluster.machines["VA"].commands == [b"later"]
 
 
-async def strike_everywhere(
-    cluster: Cluster, outcomes: Outcomes, strike: Callable[[], None], mend: Callable[[], Awaitable[None]]
+async def inject_everywhere(
+    cluster: Cluster, outcomes: Outcomes, inject: Callable[[], None], heal: Callable[[], Awaitable[None]]
 ) -> int:
     """Propose three commands at CA, from outside of its block, with a strike behind step 1, 2, 3, …; how many."""
-    step, struck = 0, True
-    while struck:
+    step, injected = 0, True
+    while injected:
         step += 1
-        with at_step(step, strike) as instrument:
+        with at_step(step, inject) as instrument:
             async with trio.open_nursery() as nursery:
                 for number in range(3):
                     nursery.start_soon(outcomes.propose, cluster.replicas["CA"], b"%d of %d" % (number, step))
-        struck = instrument.struck
-        if struck:
-            await mend()
+        injected = instrument.injected
+        if injected:
+            await heal()
             await linked(cluster)
     return step
 
@@ -90,11 +90,11 @@ async def test_the_proposers_replica_stops_at_any_step(autojump_clock: MockClock
     before = tasks()
     cancel = itertools.cycle((False, True))  # its block ends, or is cancelled
 
-    async def mend() -> None:
+    async def heal() -> None:
         await cluster.ended("CA")
         await cluster.start("CA")
 
-    steps = await strike_everywhere(cluster, outcomes, lambda: cluster.ask_to_stop("CA", cancel=next(cancel)), mend)
+    steps = await inject_everywhere(cluster, outcomes, lambda: cluster.ask_to_stop("CA", cancel=next(cancel)), heal)
     assert steps > 20
     assert outcomes.rejected, "stopped before a batch took it"
     assert outcomes.unknown, "stopped behind the proposal"
@@ -110,11 +110,11 @@ async def test_another_replica_stops_at_any_step_and_nobody_notices(
 ) -> None:
     outcomes = Outcomes()
 
-    async def mend() -> None:
+    async def heal() -> None:
         await cluster.ended("VA")
         await cluster.start("VA")
 
-    steps = await strike_everywhere(cluster, outcomes, partial(cluster.ask_to_stop, "VA", cancel=True), mend)
+    steps = await inject_everywhere(cluster, outcomes, partial(cluster.ask_to_stop, "VA", cancel=True), heal)
     assert steps > 20
     assert len(outcomes.replies) == 3 * steps
     await caught_up(cluster)
@@ -125,10 +125,10 @@ async def test_another_replica_stops_at_any_step_and_nobody_notices(
 async def test_all_links_break_at_any_step(autojump_clock: MockClock, cluster: Cluster) -> None:
     outcomes = Outcomes()
 
-    async def mend() -> None:
+    async def heal() -> None:
         await trio.sleep(1)
 
-    steps = await strike_everywhere(cluster, outcomes, cluster.network.reset, mend)
+    steps = await inject_everywhere(cluster, outcomes, cluster.network.reset, heal)
     assert steps > 20
     assert len(outcomes.replies) == 3 * steps
     await caught_up(cluster)

@@ -199,14 +199,14 @@ async def test_a_thousand_idle_connections_hold_up_nobody(autojump_clock: MockCl
 
 async def test_the_native_client_cancelled_at_any_step(autojump_clock: MockClock, site: Sites) -> None:
     before = tasks()
-    step, struck, known = 0, True, 0
-    while struck:
+    step, injected, known = 0, True, 0
+    while injected:
         step += 1
         async with Client(site.cluster.config, "CA", connect=site.connect, retry_ms=0) as client:
-            with trio.CancelScope() as scope, at_step(step, scope.cancel) as strike:
+            with trio.CancelScope() as scope, at_step(step, scope.cancel) as injection:
                 await client.incr("count")
             known += not scope.cancelled_caught
-            struck = strike.struck
+            injected = injection.injected
             with trio.fail_after(5):
                 assert await client.incr("beside") == step, "the client goes on"
     await site.settled()

@@ -233,17 +233,17 @@ class Run:
 
     async def round(self):
         """Send commands to all replicas at once, and extend the model by the order that explains their replies."""
-        calls, sound = [], self.cluster.replicas["CA"]
+        calls, healthy = [], self.cluster.replicas["CA"]
         async with trio.open_nursery() as nursery:
             for name in 3 * [*self.cluster.config.names, VICTIM]:
                 self._number += 1
                 nursery.start_soon(self.call, name, *draw(self._rng, self._number), calls)
         if VICTIM not in self.cluster.replicas:
             await trio.sleep(3)  # the others finish what it has proposed
-        await sound.barrier()
+        await healthy.barrier()
         for key, items in self.model.items():
             own = [(*command.split(b" ")[::2], reply) for command, reply in calls if command.split(b" ")[1] == key]
-            written, found = {item: reply for verb, item, reply in own if verb == b"add"}, sound.machine.items(key)
+            written, found = {item: reply for verb, item, reply in own if verb == b"add"}, healthy.machine.items(key)
             states = [digest(items)]
             for item in found[len(items) :]:
                 items.append(item)

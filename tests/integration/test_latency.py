@@ -41,7 +41,7 @@ class Sink(epaxos.StateMachine):
         pass
 
 
-async def strike(cluster, fault, victim):
+async def inject(cluster, fault, victim):
     network, disk = cluster.network, cluster.disks[victim]
     wires = [(network.wire(victim, each), network.wire(each, victim)) for each in cluster.replicas if each != victim]
     if fault in ("crash", "restart"):
@@ -118,15 +118,15 @@ async def run(config, case, seed):
     async with far_apart(config, case["protocol"], seed) as (cluster, nursery):
         nursery.start_soon(keep_sending, cluster, nursery, case["traffic"])
         await trio.sleep(1)
-        *sound, victim = config.names
+        *healthy, victim = config.names
         if case["fault began"] == "before the burst":
-            await strike(cluster, case["fault"], victim)
-        await burst(cluster, case["burst"], sound)
+            await inject(cluster, case["fault"], victim)
+        await burst(cluster, case["burst"], healthy)
         await trio.sleep(AFTER_S)
         if case["fault began"] == "just now":
-            await strike(cluster, case["fault"], victim)
+            await inject(cluster, case["fault"], victim)
         async with trio.open_nursery() as judges:
-            for name in sound:
+            for name in healthy:
                 judges.start_soon(judge, cluster, name, case["command"])
 
 
@@ -186,16 +186,16 @@ async def test_a_cut_link_costs_a_key_of_all_sites_no_more_than_the_manual_says(
     async with far_apart(make_config(voters), protocol, chance) as (cluster, nursery):
         await write_one_key(cluster, AFTER_S)  # the fixed quorum is chosen
         if way == "is refused":
-            nursery.start_soon(strike_later, partial(cluster.network.cut, *link))
+            nursery.start_soon(inject_later, partial(cluster.network.cut, *link))
         for ends in {"is silent": (link, link[::-1]), "is silent one way": (link,)}.get(way, ()):
-            nursery.start_soon(strike_later, cluster.network.wire(*ends).stall)
+            nursery.start_soon(inject_later, cluster.network.wire(*ends).stall)
         first, later = await write_one_key(cluster, AFTER_S), await write_one_key(cluster, AFTER_S)
     at_an_end = 2 if protocol == "raft" else 9 if way == "is silent one way" else 5
     assert max(first.values()) <= (2 if protocol == "raft" else 9) + SPARE, first
     assert all(took <= (at_an_end if name in link else 2) + SPARE for name, took in later.items()), later
 
 
-async def strike_later(fault):
+async def inject_later(fault):
     """Strike while writes are in flight."""
     await trio.sleep(2 * ROUND_TRIP_S)
     fault()

@@ -716,10 +716,10 @@ async def test_a_changed_frame_breaks_the_link_and_is_not_delivered(
 ) -> None:
     va = Node(network, VA)
     stream = await call(network, CA, VA, checksums=True)
-    sound = with_checksum(encode_frame(nack(1)))
-    await stream.send_all(sound)
+    intact = with_checksum(encode_frame(nack(1)))
+    await stream.send_all(intact)
     assert await va.messages(1) == [nack(1)]
-    await stream.send_all(encode_frame(nack(3)) + sound[-4:])
+    await stream.send_all(encode_frame(nack(3)) + intact[-4:])
     await closed(stream)
     assert not va.inbox.take()
     assert any(line.startswith("peer_error CA: a frame fails its checksum") for line in va.log())

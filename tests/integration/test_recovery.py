@@ -92,8 +92,8 @@ def recovered(cluster: ByHand, names: str) -> dict[str, Any]:
     recovery = Recovery([Survivor(name, "", 9, founding, cluster.sites[LETTERS.index(name)].disk) for name in names])
     backup = recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=3)
     apply(backup, machine := Kv())
-    saved, sound = (b"".join(each.save()) for each in (machine, cluster.sites[0].machine))
-    state = "sound" if saved == sound else "damaged" if b"damaged" in saved else "behind"
+    saved, intact = (b"".join(each.save()) for each in (machine, cluster.sites[0].machine))
+    state = "sound" if saved == intact else "damaged" if b"damaged" in saved else "behind"
     return backup.summary() | recovery.report() | {"state": state}
 
 

@@ -49,12 +49,12 @@ async def test_a_replica_whose_disk_lags_says_so_until_it_is_fast_or_idle(
     autojump_clock: MockClock, make_config: MakeConfig
 ) -> None:
     async with running(make_config(3)) as cluster:
-        for is_mended in (True, False):
+        for is_repaired in (True, False):
             set_syncs(cluster, ["CA"], SLOW_US)
             assert await write(cluster, ["VA"], 6) == {"CA"}
             assert why_not_ready(cluster)["CA"].startswith("its disk takes ")
             assert cluster.events("CA", "not_ready")[-1]["text"].startswith("its disk takes ")
-            if is_mended:
+            if is_repaired:
                 set_syncs(cluster, ["CA"], 1_000)
                 await write(cluster, ["VA"], 2)
             else:

@@ -38,7 +38,7 @@ from epaxos.security.tls import REVOKE_AFTER_S, Tls
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig
-from tests.support.certificates import Signed, context_of, secured, spoil, write_pem
+from tests.support.certificates import Signed, context_of, corrupt, secured, write_pem
 from tests.support.cluster import linked, set_world
 from tests.support.fake_replica import ALONE, FakeReplica, request
 from tests.support.gateway import receive, receive_rest
@@ -104,7 +104,7 @@ async def test_a_peer_with_a_wrong_certificate_gets_no_link(
 ) -> None:
     config = cluster.config
     own = certificates_of(config.tls, "test", "VA")  # VA would refuse to load such files
-    spoil(config, "VA", how)
+    corrupt(config, "VA", how)
     calling = context_of(config, "VA")
     calling.check_hostname = False
     own.loaded.for_peers.load_cert_chain(*config.tls.pair("VA"))
@@ -363,7 +363,7 @@ async def test_a_failed_reload_keeps_the_old_certificates(
 ) -> None:
     before = cluster.replicas["VA"].status()["tls"]
     files = {path: path.read_bytes() for path in cluster.config.tls.pair("VA")}
-    spoil(cluster.config, "VA", how)
+    corrupt(cluster.config, "VA", how)
     await trio.sleep(5)
     error = cluster.replicas["VA"].status()["tls"]["reload_error"]
     assert error and error in said(cluster, "VA", "tls_reload_failed")
@@ -424,7 +424,7 @@ async def test_a_revoked_peer_loses_both_links_even_if_the_quorum_needs_it(
     autojump_clock: MockClock, cluster: Cluster, port: Port
 ) -> None:
     authority = Authority(cluster.config)
-    spoil(cluster.config, "VA", "missing")
+    corrupt(cluster.config, "VA", "missing")
     authority.add_ca()
     authority.renew(30)
     authority.drop_old_cas()

@@ -9,7 +9,7 @@ import trio
 import epaxos
 from epaxos.engine.apply.results import REPORTED
 from epaxos.observe.health import Health, why_needed
-from epaxos.storage.damage import is_spoiled
+from epaxos.storage.damage import is_corrupt
 from epaxos.testing import MachineFault, check_machine, simulate
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import linked, running, small, until
@@ -155,7 +155,7 @@ async def test_a_damaged_record_of_that_report_is_written_again(autojump_clock, 
         cluster.disks["CA"]._disk.damage(REPORTED)
         await deploy(cluster, Released, "CA")
         await pay(cluster.replicas["CA"], 0)
-        assert not is_spoiled(cluster.disks["CA"]._disk, REPORTED)
+        assert not is_corrupt(cluster.disks["CA"]._disk, REPORTED)
 
 
 @pytest.mark.trio

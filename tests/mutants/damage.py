@@ -88,7 +88,7 @@ _ROWS: Final = (
         "raft/a-finding-ends-on-proof",
         "repaired-by-a-scrub-alone",
         "a finding ends although reads still get a damaged page from the cache",
-        ("engine.snapshot.repair", "if not is_spoiled(self._epoch_log.log, key):", "if True:"),
+        ("engine.snapshot.repair", "if not is_corrupt(self._epoch_log.log, key):", "if True:"),
     ),
     (
         "raft/a-damaged-key",

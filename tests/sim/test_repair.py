@@ -24,27 +24,27 @@ from epaxos.messages import Fetch, FetchAny, Kept, Part
 from epaxos.protocols.interface import Receive
 from epaxos.protocols.leader.entries import SUMMARY_KEY, entry_key
 from epaxos.protocols.paxos.messages import Prepare
-from epaxos.storage.damage import is_spoiled, scan_garbage
+from epaxos.storage.damage import is_corrupt, scan_garbage
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.byhand import ByHand, Waiter, get, set_
-from tests.support.fetching import SOUND, balance, begun, checkpoint, left_behind, run, status
+from tests.support.fetching import INTACT, balance, begun, checkpoint, left_behind, run, status
 
 PROTOCOLS = ("epaxos", "raft", "paxos", "vr", "zab")
 RETAINING = {"log_bytes": 1 << 20, "away_bytes": 1 << 20}
 
 
-def spoil(cluster, i, key):
+def corrupt(cluster, i, key):
     cluster.sites[i].disk.damage(key)
     cluster.turn(i, Damaged(key))
 
 
-def spoil_briefly(cluster, i, key):
+def corrupt_briefly(cluster, i, key):
     """Let a record read wrong once. Its repair ends without a compaction, so the replica still needs the record."""
-    cluster.spoil(i, key)
+    cluster.corrupt(i, key)
     cluster.find(i, key)
-    cluster.spoil(i, key, None)
+    cluster.corrupt(i, key, None)
     cluster.turn(i, Scrubbed())  # this scrub has found the damage
     cluster.turn(i, Scrubbed())
     assert key not in pending(cluster, i)
@@ -62,7 +62,7 @@ def is_reported(cluster, i, key):
 def replaceable(cluster, i):
     """Return the keys of the parts of snapshots and of the log."""
     disk = cluster.sites[i].disk
-    keys = [key for key, _ in scan_garbage(disk, b"", END_OF_KEYS) if key != CUT and not is_spoiled(disk, key)]
+    keys = [key for key, _ in scan_garbage(disk, b"", END_OF_KEYS) if key != CUT and not is_corrupt(disk, key)]
     return [key for key in keys if snapshot_of(key) or (key[:1] in b"aicl" and len(key) > 1) or key[:2] in b"ev ep"]
 
 
@@ -71,8 +71,8 @@ def damage_some(cluster, i, rng):
     keys = [key for key in replaceable(cluster, i) if not key.startswith(b"ev") or len(key) > 12]
     for key in rng.sample(keys, rng.randrange(1, 3)):
         if rng.random() < 0.5:
-            spoil_briefly(cluster, i, key)
-        spoil(cluster, i, key)
+            corrupt_briefly(cluster, i, key)
+        corrupt(cluster, i, key)
         assert is_reported(cluster, i, key), f"the damage to {key!r} is ignored"
         yield key
 
@@ -146,7 +146,7 @@ def test_a_repair_keeps_the_log_after_the_record_and_waits_for_pins(protocol):
     cluster = begun(protocol, **RETAINING)
     cluster.turn(0, Pin(PeerId(99), 0))
     checkpoint(cluster, 3)
-    spoil(cluster, 0, key := replaceable(cluster, 0)[0])
+    corrupt(cluster, 0, key := replaceable(cluster, 0)[0])
     run(cluster, 5)
     assert (pending(cluster, 0), status(cluster, 0)["compacted"]) == ({key}, 0)
     cluster.turn(0, Unpin(PeerId(99)))
@@ -165,7 +165,7 @@ def test_a_peer_that_asks_for_two_damaged_snapshots_gets_a_new_one(protocol):
     for i in (0, 1):
         cluster.turn(i, Damaged(part_key(2, 0)))
     run(cluster, 10)
-    assert balance(cluster, 2) == SOUND and not pending(cluster, 0) and not pending(cluster, 1)
+    assert balance(cluster, 2) == INTACT and not pending(cluster, 0) and not pending(cluster, 1)
 
 
 def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
@@ -176,7 +176,7 @@ def test_a_query_for_a_damaged_batch_is_answered_by_another_replica():
     cluster.sites[0].disk.damage(next(key for key in replaceable(cluster, 0) if key[:1] == b"c"))
     cluster.restart(2)
     run(cluster, 3)
-    assert balance(cluster, 2) == SOUND
+    assert balance(cluster, 2) == INTACT
 
 
 def test_a_pull_gets_the_log_up_to_a_damaged_record_and_the_rest_from_another_peer():
@@ -221,7 +221,7 @@ def test_a_confirmed_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
     cluster.turn(0, Damaged(key))
     cluster.restart(2)
     run(cluster, 10)
-    assert balance(cluster, 2) == SOUND and not pending(cluster, 0)
+    assert balance(cluster, 2) == INTACT and not pending(cluster, 0)
 
 
 def test_a_dispute_ends_the_transfer_of_an_unconfirmed_snapshot():
@@ -245,7 +245,7 @@ def test_a_disk_with_too_many_damaged_records_is_never_reported_as_sound(monkeyp
     monkeypatch.setattr(repair, "KEYS_MAX", 1)
     cluster = begun(**RETAINING)
     for key in (keys := replaceable(cluster, 0)[:2]):
-        spoil(cluster, 0, key)
+        corrupt(cluster, 0, key)
     run(cluster, 10)
     assert not pending(cluster, 0) and cluster.sites[0].engine.repair.incurable == {keys[1]}
 
@@ -259,7 +259,7 @@ def test_a_start_passes_over_all_covered_entries_or_a_damaged_summary(protocol):
         for key in keys:
             cluster.sites[1].disk.damage(key)
         cluster.restart(1)
-        assert balance(cluster, 1) == SOUND
+        assert balance(cluster, 1) == INTACT
 
 
 def test_a_start_with_a_database_passes_over_results_that_its_snapshot_has():
@@ -269,9 +269,9 @@ def test_a_start_with_a_database_passes_over_results_that_its_snapshot_has():
     disk = cluster.sites[1].disk
     disk.write(WriteBatch(((key := scc_key(RESULTS, 1), b"results"),), (), 1))
     cluster.sites[1].disk = disk.crash(1)
-    cluster.spoil(1, key)
+    cluster.corrupt(1, key)
     cluster.restart(1)
-    assert balance(cluster, 1) == SOUND
+    assert balance(cluster, 1) == INTACT
 
 
 def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():
@@ -296,7 +296,7 @@ def test_without_a_majority_nothing_is_compacted_and_the_damage_stays_reported()
     cluster = begun(**RETAINING)
     cluster.crash(1)
     cluster.crash(2)
-    spoil(cluster, 0, key := replaceable(cluster, 0)[0])
+    corrupt(cluster, 0, key := replaceable(cluster, 0)[0])
     run(cluster, 10)
     assert (pending(cluster, 0), status(cluster, 0)["compacted"]) == ({key}, 0)
 
@@ -337,7 +337,7 @@ def test_a_repair_asks_again_for_a_checkpoint_that_the_others_have_skipped():
     run(cluster, 1)
     own = cluster.sites[0].engine.checkpoints.snapshots
     with patch.object(Snapshots, "is_busy", property(lambda self: self is not own)):
-        spoil(cluster, 0, key := max(key for key in replaceable(cluster, 0) if key[:1] == b"c"))
+        corrupt(cluster, 0, key := max(key for key in replaceable(cluster, 0) if key[:1] == b"c"))
         run(cluster, 1)
     assert pending(cluster, 0) == {key}
     run(cluster, 20)

@@ -25,7 +25,7 @@ from epaxos.testing.sim.shrinking import shrink
 
 pytestmark = pytest.mark.slow
 
-SOUND: Sequence = [kind for kind in ALL if not kind.at_rest]
+SAFETY: Sequence = [kind for kind in ALL if not kind.at_rest]
 
 
 def content_with_less(n: int) -> Quorums:
@@ -46,7 +46,7 @@ def test_a_tape_played_by_hand_is_the_same_run(protocol: str, n: int) -> None:
     told = 0
     for seed in range(4):
         script = recorded_script(seed, protocol=protocol, n=n)
-        replay = Replay(script, SOUND)
+        replay = Replay(script, SAFETY)
         assert replay.run() is None
         assert replay.happened == script.events
         told += sum(isinstance(event, events.Deliver) for event in script.events)
@@ -56,7 +56,7 @@ def test_a_tape_played_by_hand_is_the_same_run(protocol: str, n: int) -> None:
 def test_what_cannot_happen_does_not() -> None:
     script = recorded_script(3, protocol="epaxos", n=3)
     nobody_asks = [event for event in script.events if not isinstance(event, events.Turn)]
-    replay = Replay(Script(script.settings, nobody_asks), SOUND)
+    replay = Replay(Script(script.settings, nobody_asks), SAFETY)
     assert replay.run() is None
     assert not any(isinstance(event, events.Deliver) for event in replay.happened), "nobody has sent anything"
 
@@ -113,4 +113,4 @@ def failing(protocol: str, n: int) -> Iterator[int]:
 
 
 def is_reducible(violations: tuple[str, ...]) -> bool:
-    return bool(violations) and violations[0].partition(":")[0] in {kind.name for kind in SOUND}
+    return bool(violations) and violations[0].partition(":")[0] in {kind.name for kind in SAFETY}

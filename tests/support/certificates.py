@@ -71,7 +71,7 @@ def secured(config: Config, folder: Path, **modes: str) -> Config:
     return config
 
 
-def spoil(config: Config, name: str, how: str) -> None:
+def corrupt(config: Config, name: str, how: str) -> None:
     """Replace the files of a replica other than CA."""
     tls = config.tls
     cert, key = sources = tls.pair(name)

@@ -126,22 +126,22 @@ class Outcomes:
 class AtStep(trio.abc.Instrument):
     """Strikes behind the `step`-th step of any task."""
 
-    def __init__(self, step: int, strike: Callable[[], None]) -> None:
-        self.struck = False
+    def __init__(self, step: int, inject: Callable[[], None]) -> None:
+        self.injected = False
         self._left = step
-        self._strike = strike
+        self._inject = inject
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         self._left -= 1
         if self._left == 0:
-            self.struck = True
-            self._strike()
+            self.injected = True
+            self._inject()
 
 
 @contextmanager
-def at_step(step: int, strike: Callable[[], None]) -> Iterator[AtStep]:
-    """Have `strike` called behind that many steps of the tasks of this run, unless the block ends before."""
-    instrument = AtStep(step, strike)
+def at_step(step: int, inject: Callable[[], None]) -> Iterator[AtStep]:
+    """Have `inject` called behind that many steps of the tasks of this run, unless the block ends before."""
+    instrument = AtStep(step, inject)
     trio.lowlevel.add_instrument(instrument)
     try:
         yield instrument

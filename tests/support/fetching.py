@@ -9,7 +9,7 @@ from epaxos.errors import MachineError
 from epaxos.messages import Part
 from epaxos.testing.byhand import ByHand, InFlightMessage, Waiter, get, set_
 
-SOUND = [b"$5\r\nsound\r\n"]
+INTACT = [b"$5\r\nsound\r\n"]
 
 
 def begun(protocol: str = "epaxos", keys: int = 0, **limits: int) -> ByHand:

@@ -111,8 +111,8 @@ class Fault:
 class Disk:
     """The files below `root`. Only one disk exists at a time."""
 
-    def __init__(self, root: Path, rng: Random, story: list[str]) -> None:
-        self.strike: Fault | None = None
+    def __init__(self, root: Path, rng: Random, trace_lines: list[str]) -> None:
+        self.injection: Fault | None = None
         self.free_bytes = 1 << 40
         self.is_full = False
         self.is_dead = False
@@ -121,8 +121,8 @@ class Disk:
         """How many calls the full disk has refused, by file."""
         self.has_failed_meta = False
         """The last write of a commit has failed. LMDB then neither writes nor reads."""
-        self.struck_fd = os.eventfd(0, os.EFD_NONBLOCK)
-        self._root, self._rng, self._story = root, rng, story
+        self.injected_fd = os.eventfd(0, os.EFD_NONBLOCK)
+        self._root, self._rng, self._trace_lines = root, rng, trace_lines
         self._top = Directory()
         self._descriptors: dict[int, Descriptor] = {}
         self._slow: str | None = None
@@ -136,7 +136,7 @@ class Disk:
 
     def close(self) -> None:
         self._connect(None)
-        os.close(self.struck_fd)
+        os.close(self.injected_fd)
         shutil.rmtree(self._root)
 
     def statvfs(self, _: object) -> os.statvfs_result:
@@ -157,7 +157,7 @@ class Disk:
     def restart(self, *, cuts_power: bool) -> None:
         """Begin a new process, on a disk that works. All files of the old one must be closed."""
         assert not any(self._watched), "a file was left open"
-        self.strike, self.is_dead, self.is_full, self.has_failed_meta = None, False, False, False
+        self.injection, self.is_dead, self.is_full, self.has_failed_meta = None, False, False, False
         if cuts_power:
             self._top.cut_power(self._rng)
             self._lay_out()
@@ -218,21 +218,21 @@ class Disk:
     def _fault(self, call: str, name: str) -> str | None:
         """Return the fault that strikes this call, if any. Of the many writes before one sync only a few count."""
         self._repeats[name] = repeats = self._repeats[name] + 1 if call == "write" else 0
-        strike = self.strike
-        if strike is None or strike.call or strike.kind not in ("", f"{call} {name}") or self.is_dead:
+        injection = self.injection
+        if injection is None or injection.call or injection.kind not in ("", f"{call} {name}") or self.is_dead:
             return None
-        if repeats not in (0, 1, 2, 3, 9, 27) or (strike.fault == "interrupted" and call != "write"):
+        if repeats not in (0, 1, 2, 3, 9, 27) or (injection.fault == "interrupted" and call != "write"):
             return None
-        strike.number -= 1
-        if strike.number:
+        injection.number -= 1
+        if injection.number:
             return None
-        self._story.append(f"{strike.fault} at {call} {name}")
-        self.is_dead = strike.fault in CRASHES
-        self.is_full |= strike.fault == "full"
+        self._trace_lines.append(f"{injection.fault} at {call} {name}")
+        self.is_dead = injection.fault in CRASHES
+        self.is_full |= injection.fault == "full"
         self.refusals.clear()
-        strike.call = f"{call} {name}"
-        os.eventfd_write(self.struck_fd, 1)
-        return strike.fault
+        injection.call = f"{call} {name}"
+        os.eventfd_write(self.injected_fd, 1)
+        return injection.fault
 
     def _take_space(self, name: str) -> None:
         if self.is_full:

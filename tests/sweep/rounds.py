@@ -56,12 +56,12 @@ FATAL = {
 class Life:
     """A directory, from its first start on."""
 
-    def __init__(self, root: Path, rng: Random, story: list[str]) -> None:
-        self.disk = Disk(root, rng, story)
+    def __init__(self, root: Path, rng: Random, trace_lines: list[str]) -> None:
+        self.disk = Disk(root, rng, trace_lines)
         self.model = Model(rng)
         self.has_sized = False
         """This incarnation has taken a batch of the size that was asked for."""
-        self._rng, self._story, self._path = rng, story, root / "data"
+        self._rng, self._trace_lines, self._path = rng, trace_lines, root / "data"
         self._log = self._path / "records" / "log"
         self._held = contextlib.ExitStack()
         self._older_log: bytes | None = None
@@ -69,10 +69,10 @@ class Life:
         self._has_lost_writes = False
         self._descriptors = len(os.listdir("/proc/self/fd"))
 
-    def start(self, ring: int, worker: str, strike: Fault | None = None) -> None:
+    def start(self, ring: int, worker: str, injection: Fault | None = None) -> None:
         """Open the directory, and check what it holds. Raises StorageError."""
-        self._story.append(f"start with {strike}")
-        older_log, self.disk.strike = self.disk.read(self._log), strike
+        self._trace_lines.append(f"start with {injection}")
+        older_log, self.disk.injection = self.disk.read(self._log), injection
         workers = {"worker": syncer.PureWorker} if worker == "pure" else {}
         with (
             mock.patch.object(WalStore, "open", partial(WalStore.open, log_bytes=ring, first_map_bytes=1 << 16)),
@@ -84,7 +84,7 @@ class Life:
             mounted = held.enter_context(DirectoryVolume(self._path).open(OWNER, map_bytes=1 << 32))
             self._held = held.pop_all()
         self.store, self._history, self._peers = mounted.store, mounted.disk_history, mounted.peer_records
-        self.disk.strike, self._older_log, self.has_sized = None, older_log, False
+        self.disk.injection, self._older_log, self.has_sized = None, older_log, False
         self.model.begin(self.store)
         for seen in self.model.announced:
             assert self._history.incarnation > seen.incarnation, "an incarnation is used twice"
@@ -92,42 +92,44 @@ class Life:
         assert self.model.met.items() <= self._peers.met.items(), "a peer is forgotten"
         self.model.announced.append(self._history.seen(self.store.reached))
 
-    def struck_start(self, ring: int, worker: str, strike: Fault) -> None:
+    def faulty_start(self, ring: int, worker: str, injection: Fault) -> None:
         try:
-            self.start(ring, worker, strike)
+            self.start(ring, worker, injection)
         except StorageError:
-            if not strike.call or strike.fault == "interrupted":
+            if not injection.call or injection.fault == "interrupted":
                 raise
-            self._note(strike)
-            self._restart(cuts_power=strike.fault == "power cut" or self._rng.random() < 0.3)
+            self._note(injection)
+            self._restart(cuts_power=injection.fault == "power cut" or self._rng.random() < 0.3)
         else:
-            assert strike.fault == "interrupted" or not strike.call.startswith("sync"), "a failed sync was ignored"
+            assert injection.fault == "interrupted" or not injection.call.startswith("sync"), (
+                "a failed sync was ignored"
+            )
             self.stop("power cut")
 
-    def work(self, case: dict, strike: Fault | None) -> None:
+    def work(self, case: dict, injection: Fault | None) -> None:
         """Write groups of batches until the strike has come, and the store has coped with it."""
-        self.disk.strike = strike
+        self.disk.injection = injection
         for group in range(20):
             with self.disk.slow({"slow log": "log", "slow table": "data.mdb"}.get(case["pace"])):
                 self._write_group(case, is_sized=group == 0 or self._rng.random() < 0.1)
             if case["call"] == "identity":
                 self._meet()
             self._settle()
-            if strike is None or strike.call:
+            if injection is None or injection.call:
                 break
             if "data.mdb" in case["call"] or self._rng.random() < 0.2:
                 self.store.scrub()  # it begins a commit of the table
-        if strike and strike.call and strike.fault == "full" and strike.call in STORE_CALLS:
+        if injection and injection.call and injection.fault == "full" and injection.call in STORE_CALLS:
             self._write_group(case, is_sized=False, waits=False)
-            self._while(lambda: self.disk.refusals[strike.call.split()[1]] < 2, retries=True)
+            self._while(lambda: self.disk.refusals[injection.call.split()[1]] < 2, retries=True)
 
-    def go_on(self, strike: Fault) -> None:
+    def go_on(self, injection: Fault) -> None:
         """Free space, and assert that the store catches up or has failed, as that fault demands."""
-        self._story.append("goes on")
+        self._trace_lines.append("goes on")
         self.disk.is_full = False
-        self._while(self._is_logging, retries=strike.fault == "full")
-        looks_full = strike.call == "write data.mdb" and self.disk.free_bytes < lmdb.NEARLY_FULL_BYTES
-        if strike.fault == "error" and strike.call in STORE_CALLS and not looks_full:
+        self._while(self._is_logging, retries=injection.fault == "full")
+        looks_full = injection.call == "write data.mdb" and self.disk.free_bytes < lmdb.NEARLY_FULL_BYTES
+        if injection.fault == "error" and injection.call in STORE_CALLS and not looks_full:
             self._while(lambda: True)
             durable = self.store.durable
             with pytest.raises(StorageError):
@@ -140,19 +142,21 @@ class Life:
 
     def free_and_close(self) -> None:
         """Free space, and close before the owner has asked the WAL to try again. The table tries by itself."""
-        store, self.disk.is_full, self.disk.strike = self.store, False, None
+        store, self.disk.is_full, self.disk.injection = self.store, False, None
         self._while(lambda: store._stages.is_taking or (self._is_logging() and not store._wal.is_full))
         may_fail = self.disk.has_failed_meta
         self.stop("close")
         assert may_fail or store.failure is None, store.failure
 
-    def stop(self, how: str, strike: Fault | None = None) -> None:
-        self._story.append(f"{how} with {self.model.durable} of {len(self.model.states) - 1} batches acknowledged")
-        self._note(self.disk.strike)
-        self.disk.strike = strike
+    def stop(self, how: str, injection: Fault | None = None) -> None:
+        self._trace_lines.append(
+            f"{how} with {self.model.durable} of {len(self.model.states) - 1} batches acknowledged"
+        )
+        self._note(self.disk.injection)
+        self.disk.injection = injection
         self.disk.is_dead |= how in CRASHES
         self._held.close()
-        self._note(strike)
+        self._note(injection)
         self.model.acknowledge(self.store.durable)
         self.model.announced.append(self._history.seen(self.store.reached))
         if self.store.failure is None:
@@ -161,7 +165,7 @@ class Life:
             assert self.disk.read(self._path / "unusable"), "the next start would trust pages that the kernel has lost"
         elif self.disk.is_full and not self.disk.is_dead:
             assert "free some space" in str(self.store.failure), self.store.failure
-        self._restart(cuts_power=how == "power cut" or (strike is not None and strike.fault == "power cut"))
+        self._restart(cuts_power=how == "power cut" or (injection is not None and injection.fault == "power cut"))
 
     def look(self) -> None:
         """Check the records as the tools read them, which changes nothing."""
@@ -177,7 +181,7 @@ class Life:
         damaged = self._damaged(damage, bytearray(intact))
         if damaged == intact:
             return False
-        self._story.append(damage)
+        self._trace_lines.append(damage)
         self.disk.replace(path, damaged)
         if damage in FATAL:
             try:
@@ -250,7 +254,7 @@ class Life:
         commit_all(env, records)
 
     def _meet(self) -> None:
-        met = {f"peer {len(self._story)} {self._rng.random()}": PeerRecord(self._history.disk, 1)}
+        met = {f"peer {len(self._trace_lines)} {self._rng.random()}": PeerRecord(self._history.disk, 1)}
         with contextlib.suppress(StorageError):
             trio.run(self._peers.remember, met)
             self.model.met |= met
@@ -271,19 +275,19 @@ class Life:
             self._hear(0.001 if retries else None)
 
     def _hear(self, within_s: float | None) -> None:
-        if self.disk.struck_fd in select.select([self.store, self.disk.struck_fd], [], [], within_s)[0]:
-            os.eventfd_read(self.disk.struck_fd)
+        if self.disk.injected_fd in select.select([self.store, self.disk.injected_fd], [], [], within_s)[0]:
+            os.eventfd_read(self.disk.injected_fd)
         self.model.acknowledge(self.store.acknowledge())
 
-    def _note(self, strike: Fault | None) -> None:
-        if strike is not None and strike.fault == "error" and strike.call in ("sync log", "sync data.mdb"):
+    def _note(self, injection: Fault | None) -> None:
+        if injection is not None and injection.fault == "error" and injection.call in ("sync log", "sync data.mdb"):
             self._has_lost_writes = True
 
     def _restart(self, *, cuts_power: bool) -> None:
         """Begin a new process. If the directory is marked as unusable, do as the mark says."""
         assert len(os.listdir("/proc/self/fd")) == self._descriptors, "a descriptor was left open"
         assert not [each for each in threading.enumerate() if each.name.startswith(("log", "committer"))]
-        self._story.append("the machine restarts" if cuts_power else "a new process")
+        self._trace_lines.append("the machine restarts" if cuts_power else "a new process")
         self.disk.restart(cuts_power=cuts_power)
         if self.disk.read(self._path / "unusable") is not None:
             assert self._has_lost_writes, "the directory is marked as unusable, though the kernel has lost nothing"
@@ -298,7 +302,7 @@ class Sweep:
     """Strikes the first call of a kind, the next time the second, and so on, until there is none."""
 
     def __init__(self, root: Path, seed: int) -> None:
-        self.story: list[str] = []
+        self.trace_lines: list[str] = []
         self.calls: dict[tuple[str, str], int] = {}
         """How many calls were struck, for each step and fault whose sweep has come to its end."""
         self._root, self._rng = root, Random(seed)
@@ -314,21 +318,21 @@ class Sweep:
             self.first_start(self._rng.choice(FAULTS))
         self._rounds += 1
         life, rng, reached = self._life, self._rng, dict(case)
-        self.story.append(str(case))
+        self.trace_lines.append(str(case))
         life.disk.free_bytes = case["free"]
         life.start(case["ring"], case["worker"])
         if case["call"] == "close":
             life.work(case, None)
-            with self._next("close", case["fault"]) as strike:
-                life.stop("close", strike)
+            with self._next("close", case["fault"]) as injection:
+                life.stop("close", injection)
             life.disk.restart(cuts_power=case["then"] == "power cut")
         else:
-            strike = self._strike_work(case)
-            life.work(case, strike)
-            if case["then"] == "go on" and strike.call:
-                life.go_on(strike)
+            injection = self._fault_for_work(case)
+            life.work(case, injection)
+            if case["then"] == "go on" and injection.call:
+                life.go_on(injection)
                 if life.store.failure is None and not life.disk.has_failed_meta:
-                    life.work(case, again := self._strike_work(case))
+                    life.work(case, again := self._fault_for_work(case))
                     life.go_on(again)
             if case["then"] == "free and close":
                 life.free_and_close()
@@ -338,18 +342,18 @@ class Sweep:
                 life.stop(rng.choice(CRASHES) if case["then"] == "go on" else case["then"])
         if not life.has_sized:
             del reached["threshold"], reached["side"]
-        if not strike.call:
+        if not injection.call:
             del reached["call"], reached["fault"], reached["then"]
         if not life.damage(case["damage"], case["ring"], case["worker"]):
             del reached["damage"]
         life.look()
         if case["start"] != "sound":
-            with self._next("start", case["start"]) as strike:
-                life.struck_start(rng.choice(RINGS), case["worker"], strike)
-            if not strike.call:
+            with self._next("start", case["start"]) as injection:
+                life.faulty_start(rng.choice(RINGS), case["worker"], injection)
+            if not injection.call:
                 del reached["start"]
-            with self._next("start", rng.choice(self.unswept("start") or FAULTS)) as strike:
-                life.struck_start(rng.choice(RINGS), case["worker"], strike)
+            with self._next("start", rng.choice(self.unswept("start") or FAULTS)) as injection:
+                life.faulty_start(rng.choice(RINGS), case["worker"], injection)
         return reached
 
     def unswept(self, step: str) -> list[str]:
@@ -359,9 +363,9 @@ class Sweep:
         """Begin a new directory, whose first start is struck."""
         note_progress()
         self.end()
-        self._life = Life(self._root, self._rng, self.story)
-        with self._next("first start", fault) as strike:
-            self._life.struck_start(RINGS[0], "compiled", strike)
+        self._life = Life(self._root, self._rng, self.trace_lines)
+        with self._next("first start", fault) as injection:
+            self._life.faulty_start(RINGS[0], "compiled", injection)
 
     def end(self) -> None:
         """Check the directory for the last time, and remove it."""
@@ -371,9 +375,9 @@ class Sweep:
             self._life.look()
             self._life.disk.close()
         self._life = None
-        self.story.clear()
+        self.trace_lines.clear()
 
-    def _strike_work(self, case: dict) -> Fault:
+    def _fault_for_work(self, case: dict) -> Fault:
         if case["call"] == "identity":
             calls = ("write identity.new", "open identity.new", "sync identity.new", "rename identity.new", "sync data")
             return Fault(case["fault"], 1, calls[0] if case["fault"] == "interrupted" else self._rng.choice(calls))
@@ -382,8 +386,8 @@ class Sweep:
     @contextlib.contextmanager
     def _next(self, step: str, fault: str):
         self._numbers[step, fault] += 1
-        yield (strike := Fault(fault, self._numbers[step, fault]))
-        if not strike.call:
+        yield (injection := Fault(fault, self._numbers[step, fault]))
+        if not injection.call:
             self.calls[step, fault] = max(self.calls.get((step, fault), 0), self._numbers.pop((step, fault)) - 1)
 
 
@@ -417,7 +421,7 @@ def main(root: Path, seed: int, times: int) -> None:
 
     def fail(error: BaseException | None) -> None:
         """End at once: the threads of a store that is left open may never end."""
-        print(*sweep.story, sep="\n", file=sys.stderr)
+        print(*sweep.trace_lines, sep="\n", file=sys.stderr)
         faulthandler.dump_traceback()
         traceback.print_exception(error)  # last, since a log may show only its end
         os._exit(1)

@@ -173,7 +173,7 @@ def test_a_barrier_is_sound_alone_and_conflicts_with_everything(version: Any) ->
 
 # -------------------------------------------------------------------------------------------------- what is refused
 
-UNSOUND = [
+BAD_RUNS = [
     (b"", "0 bytes hold no run"),
     (b"1234567", "7 bytes hold no run"),
     (packed(), "a packed buffer of 0 entries"),
@@ -198,7 +198,7 @@ UNSOUND = [
 
 
 @both
-@pytest.mark.parametrize(("run", "words"), UNSOUND, ids=[words for _, words in UNSOUND])
+@pytest.mark.parametrize(("run", "words"), BAD_RUNS, ids=[words for _, words in BAD_RUNS])
 def test_what_is_unsound_is_named(version: Any, run: bytes, words: str) -> None:
     for call, data in (
         (version.check_packed, run),

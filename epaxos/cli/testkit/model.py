@@ -18,8 +18,8 @@ from epaxos.testing.model.walks import Summary, walk_many
 
 def describe(console: Console) -> int:
     """List the scopes."""
-    rows = [[name, scope.story] for name, scope in SCOPES.items()]
-    value = [{"scope": name, "story": story} for name, story in rows]
+    rows = [[name, scope.description] for name, scope in SCOPES.items()]
+    value = [{"scope": name, "story": description} for name, description in rows]
     console.result(value, render([Column("scope", right=False), Column("contents", right=False)], rows))
     return EXIT_DONE
 

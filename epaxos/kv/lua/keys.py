@@ -33,19 +33,19 @@ def names_its_keys(body: Body, places: Places) -> bool:
     """True if each `redis.call` in a script has `KEYS[…]`, or a variable for it, wherever its command has a key."""
     nodes = list(walk(body))
     keys = _key_variables(nodes)
-    sound: set[int] = set()
+    allowed: set[int] = set()
     """The uses of KEYS and `redis` that cannot lead to other keys."""
     for node in nodes:
         if isinstance(node, Assign) and any(_is_element(target, b"KEYS") for target in node.targets):
             return False
         if isinstance(node, Call) and _is_call(node.function) and _has_keys(node.arguments, keys, places):
-            sound.add(id(node.function.table))  # type: ignore[union-attr]  # `_is_call` has looked
+            allowed.add(id(node.function.table))  # type: ignore[union-attr]  # `_is_call` has looked
         elif _is_element(node, b"KEYS") or (_is_element(node, b"redis") and not _is_call(node)):
-            sound.add(id(node[0]))
+            allowed.add(id(node[0]))
         elif isinstance(node, Unary) and node.operator == "#":
-            sound.add(id(node.operand))
+            allowed.add(id(node.operand))
     return all(
-        id(node) in sound for node in nodes if isinstance(node, Global) and node.name in (b"KEYS", b"redis", b"_G")
+        id(node) in allowed for node in nodes if isinstance(node, Global) and node.name in (b"KEYS", b"redis", b"_G")
     )
 
 

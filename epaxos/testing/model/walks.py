@@ -64,8 +64,8 @@ _LATE_COMES: Final = 0.04
 def walking_scope(n: int) -> Scope:
     """Return a scope in which every replica may submit, on a shared key or on one of its own."""
     commands = [(lane, key) for lane in range(n) for key in (*("k",) * SUBMITS_MAX, f"own{lane}", CHECKPOINT)]
-    story = f"walks: {n} replicas, with the commands, recoveries and restarts that each walk draws"
-    return Scope(name=f"walks-{n}", story=story, commands=tuple(commands), n=n, restarts=3)
+    description = f"walks: {n} replicas, with the commands, recoveries and restarts that each walk draws"
+    return Scope(name=f"walks-{n}", description=description, commands=tuple(commands), n=n, restarts=3)
 
 
 @dataclass(slots=True)

@@ -178,7 +178,7 @@ class Replay:
             case events.SetWall(me, wall_us):
                 return event, partial(cluster.set_wall, me, wall_us)
             case events.Corrupt(me, key, flaw):
-                return event, partial(cluster.spoil, me, key, flaw)
+                return event, partial(cluster.corrupt, me, key, flaw)
             case events.Restart(me, alone) if not site.up:
                 return event, partial(cluster.restart, me, alone=alone)
             case _ if not site.up:

@@ -31,7 +31,7 @@ def corrupt(narrator: Narrator, words: Words) -> Iterator[str]:
     except ValueError:
         raise ScenarioError(f"flaw= takes one of {', '.join(each.value for each in Flaw)}") from None
     for key in _records(narrator, words, i):
-        narrator.cluster.spoil(i, key, None if is_undone else flaw)
+        narrator.cluster.corrupt(i, key, None if is_undone else flaw)
     return iter(())
 
 

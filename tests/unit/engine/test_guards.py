@@ -29,7 +29,7 @@ from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter, get, set_
 from epaxos.testing.conformance import write_batch
 from tests.support.epochs import SECOND_US, A, B, D, checkpoint, cluster_of, write
-from tests.support.fetching import SOUND, balance, half_fetched, run
+from tests.support.fetching import INTACT, balance, half_fetched, run
 
 NEWER = 99
 
@@ -96,7 +96,7 @@ def test_a_part_of_another_snapshot_is_not_taken() -> None:
         cluster.turn(2, Receive(peer=fetcher.source, message=other))
     assert fetcher.transfer.size_bytes == before
     run(cluster, 20)
-    assert balance(cluster, 2) == SOUND
+    assert balance(cluster, 2) == INTACT
 
 
 def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:

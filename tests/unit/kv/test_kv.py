@@ -181,8 +181,8 @@ def test_a_value_that_grows_has_a_bound(machine: Machine) -> None:
 @both
 def test_an_unsound_batch_changes_nothing(machine: Machine) -> None:
     kv = machine()
-    sound = batch(command("set a 1"), command("set b 2"))
-    bent = bytearray(sound.data)
+    intact = batch(command("set a 1"), command("set b 2"))
+    bent = bytearray(intact.data)
     bent[24 + 8 + 16 + 8] = 0xFF  # the second entry begins far behind the body
     with pytest.raises(ProtocolError):
         kv.apply_batch(Batch(bytes(bent)), [])

@@ -103,9 +103,9 @@ def test_an_unsound_stream_is_refused() -> None:
     stream.new_group(b"g", 0, None).see(b"al", 5)
     words = list(stream_args(stream))
     assert list(stream_args(load_stream(words))) == words
-    for unsound in (words[:1], words[:3], words[:-1], [b"x", *words[1:]], [*words, b"more"], [b"1 2", *words[1:]]):
+    for malformed in (words[:1], words[:3], words[:-1], [b"x", *words[1:]], [*words, b"more"], [b"1 2", *words[1:]]):
         with pytest.raises(StorageError):
-            load_stream(unsound)
+            load_stream(malformed)
 
 
 @both

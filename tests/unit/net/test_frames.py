@@ -120,9 +120,9 @@ def test_frames_with_checksums_come_out_wherever_the_stream_is_cut() -> None:
 
 
 def test_no_frame_with_a_flipped_bit_comes_out() -> None:
-    sound = with_checksum(encode_frame(MESSAGES[1]))
-    for bit in range(8 * len(sound)):
-        flipped = bytearray(sound * 3)
+    intact = with_checksum(encode_frame(MESSAGES[1]))
+    for bit in range(8 * len(intact)):
+        flipped = bytearray(intact * 3)
         flipped[bit // 8] ^= 1 << bit % 8
         with contextlib.suppress(ProtocolError):
             assert FrameReader(4096, checksums=True).feed(bytes(flipped)) == []

@@ -198,7 +198,7 @@ def test_the_fingerprint_tells_secrets_apart_and_does_not_show_them() -> None:
 
 def test_a_changed_hello_fails_its_checksum() -> None:
     """It could otherwise prove to a sound replica that its data is old."""
-    sound = hello(0, life=7, checksums=True)
-    assert decode(encode_hello(sound)) == sound
+    intact = hello(0, life=7, checksums=True)
+    assert decode(encode_hello(intact)) == intact
     with pytest.raises(ProtocolError, match="the hello fails its checksum"):
-        decode(encode_hello(sound).replace(b"incarnation\x04", b"incarnation\x05"))
+        decode(encode_hello(intact).replace(b"incarnation\x04", b"incarnation\x05"))

@@ -174,8 +174,8 @@ def test_records_that_lost_their_memory_are_refused_and_the_right_ones_start(
     shutil.copytree(stopped, image)
     with used(stopped) as mounted:
         write(mounted, 4)
-    sound = stopped.parent / "sound"
-    shutil.copytree(stopped, sound)
+    intact = stopped.parent / "sound"
+    shutil.copytree(stopped, intact)
     harm(stopped, image)
     for _ in range(2):
         with (
@@ -185,7 +185,7 @@ def test_records_that_lost_their_memory_are_refused_and_the_right_ones_start(
             raise AssertionError("started")
     assert cli.run(["inspect", str(stopped), "--verify"]) == 1
     shutil.rmtree(stopped)
-    shutil.copytree(sound, stopped)
+    shutil.copytree(intact, stopped)
     with used(stopped) as mounted:
         assert votes(mounted) == 4
 
@@ -271,12 +271,12 @@ def test_a_log_that_lost_its_memory_is_refused_and_the_right_one_starts(
 ) -> None:
     earlier = killed(stopped, stopped.parent / "earlier", 4)
     path = killed(stopped, stopped.parent / "killed", 4, 5)
-    sound = shutil.copytree(path, stopped.parent / "sound")
+    intact = shutil.copytree(path, stopped.parent / "sound")
     harm(path, earlier)
     for _ in range(2):
         with pytest.raises(StorageError, match=rf"{complaint}.*Restore.*move the directory aside"), used(path):
             raise AssertionError("started")
-    with used(sound) as mounted:
+    with used(intact) as mounted:
         assert votes(mounted) == 5
 
 

@@ -177,10 +177,10 @@ def test_certificates_have_metrics_only_with_tls() -> None:
 
 
 def test_each_defect_of_a_ready_replica_has_a_metric() -> None:
-    sound = status()["checkpoints"]
+    healthy = status()["checkpoints"]
     defects: dict[str, dict[str, Any]] = {
-        "epaxos_states_differ": {"checkpoints": {**sound, "differs_from": ["VA"]}},
-        "epaxos_snapshot_failed": {"checkpoints": {**sound, "snapshot_failure": "no space"}},
+        "epaxos_states_differ": {"checkpoints": {**healthy, "differs_from": ["VA"]}},
+        "epaxos_snapshot_failed": {"checkpoints": {**healthy, "snapshot_failure": "no space"}},
         "epaxos_settings_differ": {"settings_differ": {"VA": ["password"]}},
         "epaxos_data_damaged": {"damage": "a record fails its checksum"},
         "epaxos_reload_failed": {"reload_failed": True},

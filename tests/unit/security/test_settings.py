@@ -17,7 +17,7 @@ from epaxos.config.security import Secret
 from epaxos.security.certificates import load
 from epaxos.security.users import Users, needs_admin
 from tests.conftest import ClusterText, MakeConfig
-from tests.support.certificates import secured, spoil
+from tests.support.certificates import corrupt, secured
 
 USER = '[[user]]\nname = "app"\nrole = "write"\npassword = "98765"\n'
 
@@ -152,7 +152,7 @@ def test_a_new_subcommand_is_for_admins() -> None:
 )
 def test_unusable_files_are_named_with_the_cause(make_config: MakeConfig, tmp_path: Path, how: str, error: str) -> None:
     config = secured(make_config(), tmp_path)
-    spoil(config, "VA", how)
+    corrupt(config, "VA", how)
     with pytest.raises(ConfigError, match=f"replica-VA.*{error}"):
         load(config.tls, "test", "VA")
 
@@ -200,8 +200,8 @@ def test_commands_find_unusable_files_before_a_restart(
     user = USER.replace('"98765"', '{ file = "word" }')
     (file := tmp_path / "cluster.toml").write_text(cluster_text(3, extra=f"[tls]\n{user}"))
     config = secured(Config.load(file), tmp_path)
-    spoil(config, "VA", "expired")
-    spoil(config, "IR", "foreign")
+    corrupt(config, "VA", "expired")
+    corrupt(config, "IR", "foreign")
 
     def check(line: str, code: int, text: str) -> None:
         assert run([*line.split(), str(file)]) == code

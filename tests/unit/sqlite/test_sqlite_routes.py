@@ -245,14 +245,14 @@ def with_a_failing_disk(seed, folder):
     """A machine answers a write as its sound peer does, or stops. Queries and dry runs fail without a trace."""
     with World(seed, folder) as world:
         try:
-            return beside_a_sound_peer(world, may_damage=seed % 2)
+            return with_a_healthy_peer(world, may_damage=seed % 2)
         except sqlite3.DatabaseError as error:  # the machine's own statements have met the damage, as in a commit
             assert world.counts["damaged"] and error.sqlite_errorname == "SQLITE_CORRUPT"
             return world.counts + Counter(["raised"])
 
 
-def beside_a_sound_peer(world, may_damage):
-    rng, (sound, failing) = world.rng, [world.machine(name, world.first) for name in ("sound", "failing")]
+def with_a_healthy_peer(world, may_damage):
+    rng, (healthy, failing) = world.rng, [world.machine(name, world.first) for name in ("sound", "failing")]
     for _ in range(CALLS // 3):
         kinds = rng.choices([WRITE, QUERY], k=rng.randrange(1, 5))
         texts = [next(world.calls) if kind == WRITE else [grow(rng, "<READ>")] for kind in kinds]
@@ -265,7 +265,7 @@ def beside_a_sound_peer(world, may_damage):
                 failing.apply(world.command(next(world.calls), rng.choice([QUERY, DRY_RUN])))
             world.counts["outlived"] += 1
         try:
-            expected = replies(sound, commands, waits=True)
+            expected = replies(healthy, commands, waits=True)
         except epaxos.MachineError:  # a bug of SQLite, which a dry run would have kept out
             return world.counts
         try:
@@ -280,7 +280,7 @@ def beside_a_sound_peer(world, may_damage):
         for text, kind, right, given in zip(texts, kinds, expected, found, strict=waits):
             assert given == right or (kind == QUERY and not (given and right and given[0] < 0xFF)), text
     with suppress(sqlite3.DatabaseError):  # no write has met the damage, and the snapshot does
-        assert read(failing.frozen_view())[0] == read(sound.frozen_view())[0]
+        assert read(failing.frozen_view())[0] == read(healthy.frozen_view())[0]
         world.counts["agreed"] += 1
     return world.counts
 

@@ -197,7 +197,7 @@ def test_records_without_an_identity_are_refused(tmp_path: Path) -> None:
 
 
 def damaged_identities() -> dict[str, bytes]:
-    sound: dict[str, Any] = {
+    intact: dict[str, Any] = {
         "cluster": "shop",
         "replica": "CA",
         "members": ["CA", "VA", "IR"],
@@ -210,40 +210,40 @@ def damaged_identities() -> dict[str, bytes]:
         "created_by": "1.2.3",
         "created_at": "2025-01-01T00:00:00+00:00",
     }
-    text = json.dumps(sound).encode()
+    text = json.dumps(intact).encode()
     return {
         "empty": b"",
         "cut": text[: len(text) // 2],
         "zeroes": bytes(len(text)),
         "not text": b"\xff\xfe" + text,
         "a list": b"[1]",
-        "a field lost": json.dumps({key: value for key, value in sound.items() if key != "disk"}).encode(),
-        "members that are none": json.dumps({**sound, "members": ["CA", 7]}).encode(),
-        "members in one word": json.dumps({**sound, "members": "CA"}).encode(),
-        "a short disk id": json.dumps({**sound, "disk": "00"}).encode(),
-        "a disk id that is none": json.dumps({**sound, "disk": "zz" * 16}).encode(),
-        "an incarnation in words": json.dumps({**sound, "incarnation": "three"}).encode(),
-        "peers in a list": json.dumps({**sound, "peers": ["VA"]}).encode(),
-        "a peer in a word": json.dumps({**sound, "peers": {"VA": "11" * 16}}).encode(),
-        "a peer without a disk": json.dumps({**sound, "peers": {"VA": {"incarnation": 1}}}).encode(),
+        "a field lost": json.dumps({key: value for key, value in intact.items() if key != "disk"}).encode(),
+        "members that are none": json.dumps({**intact, "members": ["CA", 7]}).encode(),
+        "members in one word": json.dumps({**intact, "members": "CA"}).encode(),
+        "a short disk id": json.dumps({**intact, "disk": "00"}).encode(),
+        "a disk id that is none": json.dumps({**intact, "disk": "zz" * 16}).encode(),
+        "an incarnation in words": json.dumps({**intact, "incarnation": "three"}).encode(),
+        "peers in a list": json.dumps({**intact, "peers": ["VA"]}).encode(),
+        "a peer in a word": json.dumps({**intact, "peers": {"VA": "11" * 16}}).encode(),
+        "a peer without a disk": json.dumps({**intact, "peers": {"VA": {"incarnation": 1}}}).encode(),
         "a peer in no incarnation": json.dumps(
-            {**sound, "peers": {"VA": {"disk": "11" * 16, "incarnation": 0}}}
+            {**intact, "peers": {"VA": {"disk": "11" * 16, "incarnation": 0}}}
         ).encode(),
-        "an incarnation below none": json.dumps({**sound, "incarnation": -1}).encode(),
-        "schema true": json.dumps({**sound, "schema": True}).encode(),
-        "agreed to no version": json.dumps({**sound, "agreed": 0}).encode(),
-        "schema 0": json.dumps({**sound, "schema": 0}).encode(),
+        "an incarnation below none": json.dumps({**intact, "incarnation": -1}).encode(),
+        "schema true": json.dumps({**intact, "schema": True}).encode(),
+        "agreed to no version": json.dumps({**intact, "agreed": 0}).encode(),
+        "schema 0": json.dumps({**intact, "schema": 0}).encode(),
     }
 
 
 def test_no_flipped_bit_changes_an_identity_unnoticed(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         meet(directory, "VA")
-    sound = (tmp_path / "identity").read_bytes()
+    intact = (tmp_path / "identity").read_bytes()
     with looked_at(tmp_path) as written:
         pass
-    for at, byte in enumerate(sound):
-        (tmp_path / "identity").write_bytes(sound[:at] + bytes([byte ^ 1]) + sound[at + 1 :])
+    for at, byte in enumerate(intact):
+        (tmp_path / "identity").write_bytes(intact[:at] + bytes([byte ^ 1]) + intact[at + 1 :])
         with suppress(StorageError), looked_at(tmp_path) as found:
             assert found == written
 

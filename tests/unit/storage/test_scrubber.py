@@ -16,7 +16,7 @@ from epaxos.storage.wal_store import WalStore
 pytestmark = pytest.mark.trio
 
 DAY_S = 86_400
-SOUND = (), (), 0
+INTACT = (), (), 0
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def store(tmp_path):
 
 
 async def test_a_scrub_that_is_overdue_or_fails_is_reported_until_one_succeeds(store, monkeypatch, mock_clock):
-    findings = Findings(Mock(), lambda: SOUND)
+    findings = Findings(Mock(), lambda: INTACT)
     scrubber = Scrubber(store, DAY_S, findings, Mock())
 
     async def until(is_so):
@@ -54,7 +54,7 @@ async def test_a_running_replica_with_a_damaged_page_is_not_told_to_stop_the_oth
         return []
 
     monkeypatch.setattr(Scrub, "step", step)
-    findings = Findings(Mock(), lambda: SOUND)
+    findings = Findings(Mock(), lambda: INTACT)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Scrubber(store, DAY_S, findings, Mock()).run)
         while not findings.damage:
@@ -68,4 +68,4 @@ async def test_a_running_replica_with_a_damaged_page_is_not_told_to_stop_the_oth
 
 async def test_a_replica_without_a_disk_refuses():
     with pytest.raises(Refused, match="no disk"):
-        Scrubber(MemoryDisk(), DAY_S, Findings(Mock(), lambda: SOUND), Mock()).ask()
+        Scrubber(MemoryDisk(), DAY_S, Findings(Mock(), lambda: INTACT), Mock()).ask()

@@ -41,7 +41,7 @@ class StagedBench(StoreBench):
         self.limits = resource.getrlimit(resource.RLIMIT_FSIZE)
 
     def open(self) -> WalStore:
-        self.mend()
+        self.repair()
         return self.store.open(self.path, log_bytes=self.log_bytes)
 
     def settle(self, store: Store) -> None:
@@ -53,7 +53,7 @@ class StagedBench(StoreBench):
     def break_disk(self, store: Store) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (0, self.limits[1]))
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, self.limits)
 
     def damage(self, key: bytes) -> None:
@@ -76,7 +76,7 @@ def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path)
     try:
         check(bench)
     finally:
-        bench.mend()
+        bench.repair()
 
 
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
@@ -187,7 +187,7 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
                 store.write(write_batch(write_seq, [(b"%d" % write_seq, b"x" * 300_000)]))
                 settle(store)
     finally:
-        bench.mend()
+        bench.repair()
     assert "free some space" in str(store.failure) and "Nothing acknowledged is lost" in str(store.failure)
     acknowledged = store.durable
     store.close()

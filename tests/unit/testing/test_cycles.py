@@ -81,15 +81,15 @@ def forgotten(one: Transaction) -> Transaction:
     return one._replace(returned=None, steps=steps)
 
 
-def spoil(rng: Random, history: list[Transaction]) -> list[Transaction]:
+def corrupt(rng: Random, history: list[Transaction]) -> list[Transaction]:
     """Change what one read saw, or when one command took place."""
     at = rng.randrange(len(history))
-    one, spoiled = history[at], list(history)
+    one, corrupted = history[at], list(history)
     reads = [i for i, step in enumerate(one.steps) if isinstance(step, Read) and step.elements is not None]
     if not reads or rng.random() < 0.3:
         beyond = 2 * len(history) + 1
-        spoiled[at] = one._replace(invoked=beyond, returned=one.returned and beyond + 1)
-        return spoiled
+        corrupted[at] = one._replace(invoked=beyond, returned=one.returned and beyond + 1)
+        return corrupted
     place = rng.choice(reads)
     step = one.steps[place]
     assert isinstance(step, Read) and step.elements is not None
@@ -102,8 +102,8 @@ def spoil(rng: Random, history: list[Transaction]) -> list[Transaction]:
         appended = [s.element for other in history for s in other.steps if isinstance(s, Append) and s.key == step.key]
         elements += rng.sample(appended, min(1, len(appended)))
     changed = (*one.steps[:place], Read(step.key, tuple(elements)), *one.steps[place + 1 :])
-    spoiled[at] = one._replace(steps=changed)
-    return spoiled
+    corrupted[at] = one._replace(steps=changed)
+    return corrupted
 
 
 # ------------------------------------------------------------------------------------------------------- the tests
@@ -116,7 +116,7 @@ def test_agrees_with_brute_force_on_tiny_histories() -> None:
     for _ in range(3000):
         history = make(rng, rng.randrange(1, 6), unknown=0.2)
         for _ in range(rng.randrange(3)):
-            history = spoil(rng, history)
+            history = corrupt(rng, history)
         rng.shuffle(history)
         anomaly = find_anomaly(history)
         assert (anomaly is None) is explained_by_brute_force(history), (anomaly, history)

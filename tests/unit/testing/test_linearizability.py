@@ -76,17 +76,17 @@ def draw_part(rng: Random, kind: str, number: int) -> Part:
     return Part(b"k", verb, b"<%d>" % number if verb in ("set", "getset", "setnx", "append") else None)
 
 
-def spoil(rng: Random, history: list[Operation]) -> list[Operation]:
+def corrupt(rng: Random, history: list[Operation]) -> list[Operation]:
     """Give one operation the result of another one, or a time of its own."""
-    spoiled = list(history)
+    corrupted = list(history)
     at, other = rng.randrange(len(history)), rng.randrange(len(history))
-    op = spoiled[at]
+    op = corrupted[at]
     if op.returned is not None and rng.random() < 0.7:
-        spoiled[at] = op._replace(result=spoiled[other].result or bulk(b"from nowhere"))
+        corrupted[at] = op._replace(result=corrupted[other].result or bulk(b"from nowhere"))
     else:
         beyond = 2 * len(history) + 1
-        spoiled[at] = op._replace(invoked=beyond, returned=op.returned and beyond + 1)
-    return spoiled
+        corrupted[at] = op._replace(invoked=beyond, returned=op.returned and beyond + 1)
+    return corrupted
 
 
 # ------------------------------------------------------------------------------------------------------- the tests
@@ -99,7 +99,7 @@ def test_agrees_with_brute_force_on_tiny_histories(kind: str) -> None:
     for _ in range(1500):
         history = make(rng, kind, rng.randrange(1, 7), unknown=0.2)
         for _ in range(rng.randrange(3)):
-            history = spoil(rng, history)
+            history = corrupt(rng, history)
         expected = Verdict.LINEARIZABLE if explained_by_brute_force(history) else Verdict.BROKEN
         assert judge_key(history) is expected, history
         assert check(history, None, step, NO_HINTS) is expected, history
@@ -113,7 +113,7 @@ def test_an_order_that_is_claimed_changes_no_verdict(kind: str) -> None:
     for _ in range(500):
         history = make(rng, kind, rng.randrange(1, 7), unknown=0.2)
         for _ in range(rng.randrange(2)):
-            history = spoil(rng, history)
+            history = corrupt(rng, history)
         claim = [*range(len(history)), None]
         rng.shuffle(claim)
         expected = Verdict.LINEARIZABLE if explained_by_brute_force(history) else Verdict.BROKEN
