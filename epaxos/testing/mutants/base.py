@@ -28,7 +28,7 @@ class Mutant:
     protocol: str = "epaxos"
     n: int = 5
     quick: bool = False
-    """True if every change is checked with it."""
+    """True if a search kills it within 300 seeds."""
     changes: bool = False
     """True if its seeds may change voters and protocols."""
     load: str = "keys"
