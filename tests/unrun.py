@@ -1,7 +1,7 @@
 """List the functions that neither the tests nor the seeds of `.ci/run` run: `python -m tests.unrun [TEST…]`.
 
 With tests, it runs only those. It counts what child processes run, unless they are killed. The list is for a reader,
-and fails nothing: a function on it needs a test, unless the release check has one.
+and fails nothing: a function on it needs a test, unless the release check runs it.
 """
 
 from __future__ import annotations

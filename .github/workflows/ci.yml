@@ -24,42 +24,84 @@ jobs:
       image: python:3.11-bookworm # .ci/install takes Debian's packages
       options: --init --tmpfs /dev/shm:exec,size=2g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # tests/compat reads the released commits
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
-  # Every night, on request, on the branch of a release before it gets its tag, and on the tag.
-  release-check:
+  # The release check runs on the branch of a release before it gets its tag, and on the tag. Every night and on request,
+  # the night check runs too. Each part is a job of its own.
+  parts:
     if: github.event_name != 'pull_request' && (github.event_name != 'push' || github.ref != 'refs/heads/main')
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 5
+    outputs:
+      matrix: ${{ steps.list.outputs.matrix }}
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - id: list
+        shell: python
+        env:
+          LEVELS: ${{ github.event_name == 'push' && 'release' || 'release night' }}
+          PYTHONPATH: .
+        run: |
+          import json, os
+          from tests.levels import LEVELS
+          jobs = [{"level": level, "part": part} for level in os.environ["LEVELS"].split() for part in LEVELS[level].parts]
+          with open(os.environ["GITHUB_OUTPUT"], "a") as output:
+              print("matrix=" + json.dumps({"include": jobs}), file=output)
+
+  part:
+    name: ${{ matrix.level }} / ${{ matrix.part }}
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix: ${{ fromJSON(needs.parts.outputs.matrix) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ matrix.level == 'night' && 360 || 60 }}
     container:
       image: python:3.11-bookworm
       # The tests create network namespaces and mount file systems.
       options: --privileged --init --tmpfs /dev/shm:exec,size=2g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 22
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make release-check
+      - run: .ci/install base
+      - run: make "$LEVEL-check" PARTS="$PART"
+        env:
+          LEVEL: ${{ matrix.level }}
+          PART: ${{ matrix.part }}
+
+  # A job of one part knows nothing of the others. This job says whether the commit has passed them all.
+  all-parts:
+    needs: [test, parts, part]
+    if: always() && needs.parts.result != 'skipped'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - run: test "$RESULTS" = "success success"
+        env:
+          RESULTS: ${{ needs.test.result }} ${{ needs.part.result }}
 
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - name: Build the sdist, and the wheel from it
@@ -72,7 +114,7 @@ jobs:
           cd "$RUNNER_TEMP"
           python -P "$GITHUB_WORKSPACE/tests/compiled.py"
           epaxos demo --seconds 2
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist/
@@ -87,10 +129,10 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: python -m pip install . pytest
@@ -102,11 +144,11 @@ jobs:
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: make compiled test
@@ -119,14 +161,14 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - run: pipx run --spec 'cibuildwheel>=3.1,<4' cibuildwheel --output-dir wheelhouse
+      - run: pipx run --spec 'cibuildwheel>=4.4,<5' cibuildwheel --output-dir wheelhouse
       - name: Build the wheel for all other platforms
         if: matrix.os == 'ubuntu-24.04'
         run: EPAXOS_PURE=1 pipx run build --wheel --outdir wheelhouse
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: wheels-${{ matrix.os }}
           path: wheelhouse/

@@ -2,8 +2,11 @@
 
 import ast
 import os
+import re
 import subprocess
 import sys
+
+import pytest
 
 from tests import levels
 from tests.conftest import WITHIN_S
@@ -72,9 +75,9 @@ def test_a_test_that_hangs_fails_and_names_where_it_waited(tmp_path, repository)
 
 def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsys):
     parts = {"bad": "echo FAILED test_x; exit 3", "good": f'test "${levels.VARIABLE}" = toy'}
-    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}, at_once=1))
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}))
     assert levels.main("toy") == 1
-    bad, test, good, verdict = (line.split()[:2] for line in capsys.readouterr().out.splitlines()[-4:])
+    bad, test, good, _, verdict = (line.split()[:2] for line in capsys.readouterr().out.splitlines()[-5:])
     assert [bad, test, good, verdict] == [
         ["bad", "FAILED"],
         ["FAILED", "test_x"],
@@ -82,13 +85,88 @@ def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsy
         ["FAILED:", "bad"],
     ]
     assert levels.main("toy", "good") == 0
-    assert capsys.readouterr().out.endswith("not run: bad\npassed: 1 of 2 parts\n")
+    assert capsys.readouterr().out.endswith("not run this time: bad\npassed: 1 of 2 parts\n")
     assert levels.main("toy", "good", "godo") == 2
 
 
 def test_the_summary_says_why_a_part_without_tests_has_failed(monkeypatch):
-    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level({"count": "seq 100; exit 1"}, skips={}, at_once=1))
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level({"count": "seq 100; exit 1"}, skips={}))
     assert str(levels.run_part("toy", "count")).endswith("\n    99\n    100")
+
+
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    """Return a shell in a repository of one commit. The level `toy` records its parts, of which `b` fails for now."""
+
+    def shell(line):
+        environment = {"PATH": os.environ["PATH"], "GIT_CONFIG_GLOBAL": os.devnull}
+        return subprocess.check_output(line, shell=True, cwd=tmp_path, env=environment, text=True).strip()
+
+    shell(f"git init -q && mkdir .venv && echo .venv >.gitignore && git add . && {COMMIT}")
+    parts = {"a": "printf a >>.venv/ran", "b": "printf b >>.venv/ran; sh .venv/b", "c": "printf c >>.venv/ran"}
+    shell("echo false >.venv/b")
+    monkeypatch.setattr(levels, "ROOT", tmp_path)
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}, is_recorded=True))
+    return shell
+
+
+COMMIT = "git -c user.name=test -c user.email=test@localhost commit -q --allow-empty -m test"
+
+
+@pytest.fixture
+def check(checkout, capsys):
+    """Return a function that runs the level `toy`, and returns the exit code, the parts that ran and the last line."""
+
+    def run(*parts):
+        checkout(": >.venv/ran")
+        return levels.main("toy", *parts), checkout("cat .venv/ran"), capsys.readouterr().out.splitlines()[-1]
+
+    return run
+
+
+def test_a_recorded_level_repeats_only_the_parts_that_have_not_passed_on_this_commit(checkout, check):
+    commit = f"commit {checkout('git rev-parse HEAD')} has"
+    assert check("a") == (0, "a", f"{commit} NOT PASSED the toy check; still to pass: b c")
+    assert check() == (1, "bc", f"{commit} NOT PASSED the toy check; still to pass: b")
+    checkout("echo true >.venv/b")
+    assert check() == (0, "b", f"{commit} passed the whole toy check")
+    assert check() == (0, "", f"{commit} passed the whole toy check")
+    checkout("echo false >.venv/b")
+    assert check("b") == (1, "b", f"{commit} NOT PASSED the toy check; still to pass: b")
+    checkout(COMMIT)
+    assert check()[:2] == (1, "abc")
+
+
+@pytest.mark.parametrize("change", ["touch new", "echo >>.gitignore", COMMIT, "rm -rf .git"])
+def test_a_part_does_not_count_for_a_commit_if_the_files_change_while_it_runs(checkout, check, change):
+    checkout(f"cp -r .git .venv/git && echo '{change}' >.venv/b")
+    code, ran, verdict = check()
+    assert (code, ran) == (1, "abc") and verdict.startswith("NO COMMIT has passed")
+    checkout("rm -rf .git new && mv .venv/git .git && git checkout -q . && echo true >.venv/b")
+    assert check()[:2] == (0, "bc")
+
+
+def test_changed_files_neither_use_nor_change_the_record_of_their_commit(checkout, check):
+    checkout("echo true >.venv/b")
+    assert check()[:2] == (0, "abc")
+    checkout("touch new && echo false >.venv/b")
+    assert check()[:2] == (1, "abc")
+    assert check("a")[:2] == (0, "a")
+    checkout("rm new")
+    assert check()[:2] == (0, "")
+
+
+def test_a_random_level_prints_a_new_seed_each_time_unless_it_is_given_one(monkeypatch, capsys):
+    parts = {"search": f"echo seeds {levels.fresh(10)}"}
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}, is_random=True))
+    seeds = []
+    for given in "", "", "7":
+        monkeypatch.setenv("SEED", given)
+        assert levels.main("toy") == 0
+        out = capsys.readouterr().out
+        seeds.append(seed := int(re.search(r"make toy-check SEED=(\d+)", out)[1]))
+        assert out.startswith(f"the searches begin at SEED={seed}\n") and f"seeds {seed}..{seed + 9}\n" in out
+    assert seeds[0] != seeds[1] and seeds[2] == 7
 
 
 SOURCE = """class Door:
