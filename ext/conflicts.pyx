@@ -1,20 +1,28 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled version of `epaxos/protocols/epaxos/deps.py`; what each method means, and what may be dropped, is said
-there.
+"""The compiled conflict index: given a batch, it returns the highest conflicting slot of each lane.
 
-A key has a *row* of 2n columns: the highest write slot of each lane, then the highest read slot of each lane. Most keys
-use one column, and fresh memory is the largest cost of a new key. So a *block* has only the key's hash and one word,
-which holds that column and its slot, or else the address of the whole row.
+That vector is the batch's dependencies. The pure twin is `epaxos/protocols/epaxos/deps.py`, which also explains why an
+instance may be forgotten only at or below the *low watermark* of garbage collection.
 
-Blocks are numbered and live in segments. The table has 2**bits words and is at most half full: an occupied word is the
-number of a block plus one (low 32 bits) under the top half of the mixed hash (high 32 bits), an empty one is 0. So
-growing moves eight bytes a key in the order of memory, and probing rarely reads another key's block.
+**Rows.** Each key has a *row* of 2n columns: the highest slot that writes the key in each of the n lanes, then the
+highest slot that reads it. Most keys use only one column, and fresh memory is the largest cost of a new key. So a key's
+`Block` has only its hash and one tagged word. That word holds either a single column and its slot, or the address of a
+full row.
 
-The table changes its size without a pause: the old one stays beside the new one, is looked into second, and is carried
-over a little with every registration, before the new one can be full.
+**The hash table.** Blocks are numbered from 0 without gaps, and are allocated in fixed-size *segments*. The table has
+2**bits words, uses linear probing, and is at most half full. An empty word is 0. An occupied word has the top half of
+the key's mixed hash in its high 32 bits, and the block number plus one in its low 32 bits. So resizing moves only eight
+bytes for each key, in memory order, and probing rarely reads another key's block.
 
-A sweep looks at all blocks from the last to the first, and drops those that are forgotten. The last block takes the
-place of a dropped one: it was looked at already, or it is new. A sweep rests while there is an old table.
+**Resizing never pauses.** The old table is kept for a while, and a lookup tries it after the new table. Every
+registration copies a few of its words over, so the copy is complete before the new table can fill up.
+
+**Sweeping** frees the keys that have no slot above the low watermark. It checks a few blocks with every registration,
+from the last block to the first. The last block moves into the place of a dropped block, which skips nothing: it has
+been checked already, or is new. The sweep pauses during a resize.
+
+**Memory.** The index owns the tables and the segments, and each block owns its full row. Functions borrow all their
+pointer arguments. A C function declared `int … except -1` returns 0 unless it says otherwise.
 """
 
 from libc.stdint cimport uint32_t, uint64_t, uintptr_t
@@ -34,28 +42,28 @@ from layout cimport (
 )
 
 cdef enum:
-    CHUNK = 32  # entries looked up together: their cache misses overlap
-    CARRY = 8  # words of the old table carried over for each key that may be new
-    SWEEP = 4  # as in deps.py
-    SEGMENT_BITS = 12
-    FIRST_BITS = 8
-    LAST_BITS = 32
-    SINGLE = 1  # the lowest bit of a row's word, if the word has a column and a slot. No address is odd
-    COLUMN_BITS = 6
-    SLOT_SHIFT = 1 + COLUMN_BITS
+    CHUNK = 32  # how many keys are looked up together, so that their cache misses overlap
+    CARRY = 8  # during a resize: how many words of the old table are copied for each key that is registered
+    SWEEP = 4  # during a sweep: how many blocks are checked for each key that is registered
+    SEGMENT_BITS = 12  # a segment holds 2**SEGMENT_BITS blocks
+    FIRST_BITS = 8  # the smallest table has 2**FIRST_BITS words
+    LAST_BITS = 32  # the largest table has 2**LAST_BITS words, since a word holds only 32 bits of the hash
+    SINGLE = 1  # tag bit of `Block.row`: the word holds one column and its slot. An address never has this bit set
+    COLUMN_BITS = 6  # the width of the column number in such a word, just above the tag bit
+    SLOT_SHIFT = 1 + COLUMN_BITS  # the slot takes the remaining high bits of the word
 
 
 cdef struct Block:
-    uint64_t key_hash
-    uint64_t row  # 0 until its first slot is put
+    uint64_t key_hash  # the 64-bit hash that stands for the key
+    uint64_t row  # 0 if empty; `slot << SLOT_SHIFT | column << 1 | SINGLE`; or the address of 2n slots (owned)
 
-cdef uint32_t NO_BLOCK = 0xFFFFFFFF
-cdef uint64_t MAX_SLOT = (<uint64_t>1 << 62) - 1
-cdef uint64_t NO_SLOT = 0xFFFFFFFFFFFFFFFF
+cdef uint32_t NO_BLOCK = 0xFFFFFFFF  # in place of a block number: the key has no block
+cdef uint64_t MAX_SLOT = (<uint64_t>1 << 62) - 1  # the highest slot that an id may have, as in ids.py
+cdef uint64_t NO_SLOT = 0xFFFFFFFFFFFFFFFF  # what `slot_of` returns for a value that is out of range
 
 
 cdef inline uint64_t slot_of(value) except? 0xFFFFFFFFFFFFFFFF:
-    """The slot that an int is, or NO_SLOT."""
+    """Convert a Python int to a slot. Return NO_SLOT if it is negative or above MAX_SLOT."""
     cdef uint64_t slot
     try:
         slot = value
@@ -65,40 +73,45 @@ cdef inline uint64_t slot_of(value) except? 0xFFFFFFFFFFFFFFFF:
 
 
 cdef inline void raise_to(uint64_t *to, const uint64_t *slots, int n) noexcept nogil:
-    """to = max(to, slots), lane by lane."""
+    """Raise each of the `n` slots in `to` to at least the corresponding slot in `slots`."""
     cdef int lane
     for lane in range(n):
         to[lane] = slots[lane] if slots[lane] > to[lane] else to[lane]
 
 
-cdef inline void put(uint64_t *highest, uint64_t slot) noexcept nogil:
+cdef inline void raise_slot(uint64_t *highest, uint64_t slot) noexcept nogil:
+    """Raise the single value `highest[0]` to at least `slot`."""
     if highest[0] < slot:
         highest[0] = slot
 
 
 cdef inline int column_of(uint64_t row) noexcept nogil:
+    """Return the column number in a row word that has the SINGLE tag, or 0 for an empty row."""
     return row >> 1 & ((1 << COLUMN_BITS) - 1)
 
 
 cdef inline uint64_t *columns_of(uint64_t row) noexcept nogil:
-    """The whole row, or NULL if it has one column at most."""
+    """Return the full row that a row word points to, borrowed from its block. NULL if it is empty or tagged SINGLE."""
     return NULL if row & SINGLE else <uint64_t *><uintptr_t>row
 
 
-cdef inline int put_in(Block *block, int column, uint64_t slot, int n) except -1:
-    """Raise one column of a key to `slot`."""
+cdef inline int raise_column(Block *block, int column, uint64_t slot, int n) except -1:
+    """Raise one column of a key's row to at least `slot`.
+
+    If the result does not fit into the tagged word, allocate a full row, which the block then owns.
+    """
     cdef uint64_t row = block.row
     cdef uint64_t *slots = columns_of(row)
     if slots == NULL:
         if (not row or column_of(row) == column) and not column >> COLUMN_BITS and not slot >> (64 - SLOT_SHIFT):
-            put(&block.row, slot << SLOT_SHIFT | column << 1 | SINGLE)
+            raise_slot(&block.row, slot << SLOT_SHIFT | column << 1 | SINGLE)
             return 0
         slots = <uint64_t *>calloc(2 * <size_t>n, sizeof(uint64_t))
         if slots == NULL:
             raise MemoryError
         slots[column_of(row)] = row >> SLOT_SHIFT
         block.row = <uintptr_t>slots
-    put(slots + column, slot)
+    raise_slot(slots + column, slot)
     return 0
 
 
@@ -111,31 +124,32 @@ cdef inline bint above(uint64_t row, const uint64_t *low_watermark, int n) noexc
         return row >> SLOT_SHIFT > low_watermark[column_of(row) % n]
     for lane in range(n):
         difference |= (low_watermark[lane] - slots[lane]) | (low_watermark[lane] - slots[n + lane])
-    return difference >> 63  # slots have 62 bits, so only a difference below 0 has the highest one
+    return difference >> 63  # slots have 62 bits, so bit 63 is set only if a subtraction went below 0
 
 
 cdef class ConflictIndex:
-    """See `deps.PyConflictIndex`."""
+    """All registered instances of one epoch with `n` lanes, by the keys that they touch."""
 
-    cdef int n
-    cdef int bits
-    cdef size_t keys
-    cdef uint64_t *table
-    cdef uint64_t *old
-    cdef int old_bits
-    cdef size_t carried
-    cdef size_t unswept
-    cdef Block **segments
-    cdef size_t segments_room
-    cdef uint64_t *all
-    cdef uint64_t *whole
-    cdef uint64_t *low_watermark
-    cdef uint64_t *deps
-    cdef uint64_t *given
-    cdef uint32_t *found
-    cdef size_t found_room
+    cdef int n  # the number of lanes
+    cdef int bits  # log2 of the number of words in `table`
+    cdef size_t keys  # the number of keys, and so of blocks
+    cdef uint64_t *table  # the hash table from key hash to block number. Owned
+    cdef uint64_t *old  # the previous table during a resize, else NULL. Owned
+    cdef int old_bits  # log2 of the number of words in `old`
+    cdef size_t carried  # how many words of `old` have been copied to `table`
+    cdef size_t unswept  # the sweep has yet to check the blocks below this number; 0 if no sweep is running
+    cdef Block **segments  # the segments of blocks, NULL where unused. The array and each segment are owned
+    cdef size_t segments_room  # the capacity of `segments`
+    cdef uint64_t *all  # a row over all instances. Owned: a block of 7n words, which the next four point into
+    cdef uint64_t *whole  # a row over the commands that touch the whole state
+    cdef uint64_t *low_watermark  # n slots: instances up to these are garbage-collected, and never reported
+    cdef uint64_t *deps  # n slots of scratch space: the result of `find_conflicts`
+    cdef uint64_t *given  # n slots of scratch space: the vector that `check_vector` validated last
+    cdef uint32_t *found  # scratch space: the block number of each entry of the current batch. Owned
+    cdef size_t found_room  # the capacity of `found`
 
     def __cinit__(self, int n):
+        """Allocate an empty index for `n` lanes. Cython has zeroed all fields."""
         if n < 1:
             raise ValueError(f"{n} lanes")
         self.n = n
@@ -150,6 +164,7 @@ cdef class ConflictIndex:
         self.given = self.all + 6 * n
 
     def __dealloc__(self):
+        """Free the full rows, then the segments that hold their blocks, then the tables and scratch space."""
         cdef size_t i
         for i in range(self.keys):
             free(columns_of(self.block(<uint32_t>i).row))
@@ -162,51 +177,54 @@ cdef class ConflictIndex:
         free(self.found)
 
     def lead(self, id_, batch):
-        """See `deps.PyConflictIndex.lead`."""
-        cdef int lane = self.lane_of(id_)
+        """Register a new instance at its coordinator, and return its `initDep`: its conflicts in all lanes."""
+        cdef int lane = self.check_id(id_)
         cdef uint64_t slot = id_[1]
         if slot <= max(self.all[lane], self.all[self.n + lane], self.low_watermark[lane]):
             raise ValueError(f"{id_} is not above the ids of its lane registered before")
         cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
-        self.look(packed, True)
+        self.find_conflicts(packed, True)
         self.add(packed, lane, slot)
-        return self.vector()
+        return self.deps_tuple()
 
     def preaccept(self, id_, batch, tuple init_dep not None):
-        """See `deps.PyConflictIndex.preaccept`."""
-        cdef int lane = self.lane_of(id_)
-        self.load(init_dep)
+        """Register another replica's instance, and return `init_dep` joined with the conflicts known here.
+
+        The entry for the instance's own lane stays as its coordinator set it.
+        """
+        cdef int lane = self.check_id(id_)
+        self.check_vector(init_dep)
         cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
-        self.look(packed, True)
+        self.find_conflicts(packed, True)
         self.add(packed, lane, id_[1])
         self.deps[lane] = 0
         raise_to(self.deps, self.given, self.n)
-        return self.vector()
+        return self.deps_tuple()
 
     def register(self, id_, batch):
-        """See `deps.PyConflictIndex.register`."""
-        cdef int lane = self.lane_of(id_)
+        """Add an instance to the index, so that later conflicting batches depend on it. Idempotent."""
+        cdef int lane = self.check_id(id_)
         cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
-        self.look(packed, True)
+        self.find_conflicts(packed, True)
         self.add(packed, lane, id_[1])
 
     def conflicts(self, batch, int skip_lane=-1):
-        """See `deps.PyConflictIndex.conflicts`."""
+        """Return the conflicts of `batch` without registering it. The entry for `skip_lane` is 0."""
         cdef const unsigned char *packed = framed(batch.data, BATCH_HEADER)
-        self.look(packed, False)
+        self.find_conflicts(packed, False)
         if 0 <= skip_lane < self.n:
             self.deps[skip_lane] = 0
-        return self.vector()
+        return self.deps_tuple()
 
     def garbage_collect(self, tuple low_watermark not None):
-        """See `deps.PyConflictIndex.garbage_collect`."""
-        self.load(low_watermark)
+        """Stop reporting the ids up to `low_watermark`, and begin a sweep that frees their keys, unless one runs."""
+        self.check_vector(low_watermark)
         raise_to(self.low_watermark, self.given, self.n)
         if not self.unswept:
             self.unswept = self.keys
 
     def tidy(self, uint32_t count):
-        """See `deps.PyConflictIndex.tidy`."""
+        """Advance the current resize or sweep by about `count` keys. Halve the table if a sweep leaves it sparse."""
         if self.old != NULL:
             self.carry(CARRY * <size_t>count)
         if self.old == NULL and self.unswept:
@@ -215,7 +233,7 @@ cdef class ConflictIndex:
                 self.resize(self.bits - 1)
 
     def copy(self):
-        """See `deps.PyConflictIndex.copy`."""
+        """Return an independent copy, which shares no memory with this index."""
         cdef ConflictIndex clone = ConflictIndex(self.n)
         cdef uint32_t number
         cdef uint64_t key_hash, mix
@@ -234,22 +252,23 @@ cdef class ConflictIndex:
             clone.table[at] = mix >> 32 << 32 | clone.keys
             for column in range(0 if slots == NULL else 2 * self.n):
                 if slots[column]:
-                    put_in(clone.block(number), column, slots[column], self.n)
+                    raise_column(clone.block(number), column, slots[column], self.n)
         clone.unswept = self.unswept
         return clone
 
     def __len__(self):
+        """Return the number of keys in memory."""
         return self.keys
 
-    cdef int lane_of(self, id_) except -1:
-        """The lane of an id that can be."""
+    cdef int check_id(self, id_) except -1:
+        """Return the lane of `id_`. Raises ValueError if its lane or slot is out of range."""
         cdef uint64_t slot = slot_of(id_[1]), lane = slot_of(id_[2])
         if lane >= <uint64_t>self.n or slot == 0 or slot == NO_SLOT:
             raise ValueError(f"{id_} has no place in an index of {self.n} lanes")
         return <int>lane
 
-    cdef int load(self, tuple vector) except -1:
-        """given = vector."""
+    cdef int check_vector(self, tuple vector) except -1:
+        """Validate that `vector` has `n` slots, and copy it into `self.given`."""
         cdef int i
         cdef bint wrong = len(vector) != self.n
         if not wrong:
@@ -260,20 +279,20 @@ cdef class ConflictIndex:
             raise ValueError(f"{vector} is not a vector of {self.n} lanes")
         return 0
 
-    cdef tuple vector(self):
+    cdef tuple deps_tuple(self):
+        """Return `self.deps` as a Python tuple."""
         return tuple([self.deps[i] for i in range(self.n)])
 
-    cdef int look(self, const unsigned char *packed, bint insert) except -1:
-        """Set `deps` to what the packed buffer conflicts with, and leave the block of each entry in `found`.
+    cdef int find_conflicts(self, const unsigned char *packed, bint insert) except -1:
+        """Compute the conflicts of a batch into `self.deps`, and the block number of each entry into `self.found`.
 
-        With `insert` every key of the packed buffer has a block afterwards; otherwise an entry of an unknown key has
-        none.
+        With `insert`, an unknown key gets a new, empty block. Without it, the key's entry in `found` is NO_BLOCK.
         """
         cdef uint32_t n = entry_count(packed), i, count
         cdef const Entry *entries = entry_table(packed)
         cdef int lane
         if insert and self.unswept:
-            self.tidy(SWEEP * n)  # not later: it moves blocks
+            self.tidy(SWEEP * n)  # sweep before the lookup: it renumbers blocks, which would invalidate `found`
         self.room_to_find(n)
         memset(self.deps, 0, self.n * sizeof(uint64_t))
         for i in range(0, n, CHUNK):
@@ -288,7 +307,11 @@ cdef class ConflictIndex:
         return 0
 
     cdef void find(self, const Entry *entries, uint32_t count, uint32_t *found, bint insert) noexcept nogil:
-        """The block of each entry: NO_BLOCK for one of the whole state, and for an unknown key without `insert`."""
+        """Look up `count` entries, and store their block numbers in `found`. With `insert`, create missing blocks.
+
+        An entry for the whole state gets NO_BLOCK, and so does an unknown key without `insert`. The first two loops
+        only prefetch: the table words, and then the blocks.
+        """
         cdef uint64_t mix, word
         cdef size_t at = 0, unused = 0
         cdef uint32_t i
@@ -316,7 +339,7 @@ cdef class ConflictIndex:
                 prefetch(columns_of(self.block(found[i]).row) + 2 * self.n - 1)
 
     cdef inline uint64_t likely_word(self, uint64_t mix) noexcept nogil:
-        """Return the first word of the table with the top half of this mixed hash, or 0. No block is read."""
+        """Guess a key's table word for prefetching: the first whose hash bits match `mix`, or 0. Reads no block."""
         cdef size_t mask = (<size_t>1 << self.bits) - 1, i = mix >> (64 - self.bits)
         while self.table[i] and (self.table[i] ^ mix) >> 32:
             i = (i + 1) & mask
@@ -325,7 +348,7 @@ cdef class ConflictIndex:
     cdef inline uint32_t probe(
         self, const uint64_t *table, int bits, uint64_t mix, uint64_t key_hash, size_t *at
     ) noexcept nogil:
-        """The block of a key according to `table`; if it has none, `at` is where its word would go."""
+        """Return the key's block number in `table`. If it is absent, return NO_BLOCK and set `at[0]` to a free word."""
         cdef size_t mask = (<size_t>1 << bits) - 1, i = mix >> (64 - bits)
         cdef uint64_t word = table[i]
         while word:
@@ -337,9 +360,15 @@ cdef class ConflictIndex:
         return NO_BLOCK
 
     cdef inline Block *block(self, uint32_t number) noexcept nogil:
+        """Return the block with this number, borrowed from its segment. `drop` may move or free it."""
         return self.segments[number >> SEGMENT_BITS] + (number & ((1 << SEGMENT_BITS) - 1))
 
     cdef void raise_deps(self, const Entry *entries, uint32_t count, const uint32_t *found) noexcept nogil:
+        """Raise `self.deps` to cover the conflicts of `count` entries, whose block numbers are in `found`.
+
+        A read conflicts with the write columns of its row, and a write with all columns. An entry for the whole state
+        uses the row `all`. Every entry is also checked against the row `whole`.
+        """
         cdef int n = self.n
         cdef const uint64_t *slots
         cdef uint64_t row
@@ -354,9 +383,9 @@ cdef class ConflictIndex:
                 slots = columns_of(row)
                 if slots == NULL:
                     if column_of(row) < n:
-                        put(self.deps + column_of(row), row >> SLOT_SHIFT)
+                        raise_slot(self.deps + column_of(row), row >> SLOT_SHIFT)
                     elif not entries[i].flags & READ:
-                        put(self.deps + column_of(row) - n, row >> SLOT_SHIFT)
+                        raise_slot(self.deps + column_of(row) - n, row >> SLOT_SHIFT)
                     continue
             else:
                 continue
@@ -368,21 +397,21 @@ cdef class ConflictIndex:
             raise_to(self.deps, self.whole + n, n)
 
     cdef int add(self, const unsigned char *packed, int lane, uint64_t slot) except -1:
-        """Register a packed buffer whose blocks `look` has found."""
+        """Record `slot` in the row of every key of a batch. `find_conflicts` must have run on it with `insert`."""
         cdef uint32_t n = entry_count(packed), i
         cdef const Entry *entries = entry_table(packed)
         cdef int column
         for i in range(n):
             column = lane + (self.n if entries[i].flags & READ else 0)
             if entries[i].flags & WHOLE:
-                put(self.whole + column, slot)
+                raise_slot(self.whole + column, slot)
             else:
-                put_in(self.block(self.found[i]), column, slot, self.n)
-            put(self.all + column, slot)
+                raise_column(self.block(self.found[i]), column, slot, self.n)
+            raise_slot(self.all + column, slot)
         return 0
 
     cdef void sweep(self, size_t count) noexcept nogil:
-        """Look at the next `count` blocks, and drop those that hold nothing above the low watermark."""
+        """Check the next `count` blocks of the sweep, and drop those with no slot above the low watermark."""
         cdef size_t part, i, _i
         while count and self.unswept:
             part = min(<size_t>CHUNK, count, self.unswept)
@@ -396,10 +425,11 @@ cdef class ConflictIndex:
             count -= part
 
     cdef inline void prefetch_word(self, uint32_t number) noexcept nogil:
+        """Ask the CPU to load the home position of a block's table word, which `drop` may need soon."""
         prefetch(self.table + (mixed(self.block(number).key_hash) >> (64 - self.bits)))
 
     cdef void drop(self, uint32_t number) noexcept nogil:
-        """Drop a block, and give its number to the last one."""
+        """Remove a key and free its row. The last block takes over its number, so that the numbers have no gaps."""
         cdef uint32_t last = <uint32_t>self.keys - 1
         self.vacate(self.place_of(number))
         free(columns_of(self.block(number).row))
@@ -412,14 +442,14 @@ cdef class ConflictIndex:
             self.segments[last >> SEGMENT_BITS] = NULL
 
     cdef size_t place_of(self, uint32_t number) noexcept nogil:
-        """Where the word of a block is."""
+        """Return the position in `table` of the word that refers to block `number`."""
         cdef size_t mask = (<size_t>1 << self.bits) - 1, at = mixed(self.block(number).key_hash) >> (64 - self.bits)
         while <uint32_t>self.table[at] != number + 1:
             at = (at + 1) & mask
         return at
 
     cdef void vacate(self, size_t at) noexcept nogil:
-        """Empty a word. Later ones that no probe would find behind it move up."""
+        """Empty the table word at `at`, and shift later words back into the hole so that probing still finds them."""
         cdef size_t mask = (<size_t>1 << self.bits) - 1, next_ = (at + 1) & mask
         while self.table[next_]:
             if ((next_ - (self.table[next_] >> (64 - self.bits))) & mask) >= ((next_ - at) & mask):
@@ -429,6 +459,7 @@ cdef class ConflictIndex:
         self.table[at] = 0
 
     cdef int room_to_find(self, uint32_t n) except -1:
+        """Grow `self.found` so that it holds at least `n` block numbers."""
         if n > self.found_room:
             found = <uint32_t *>realloc(self.found, n * sizeof(uint32_t))
             if found == NULL:
@@ -437,7 +468,7 @@ cdef class ConflictIndex:
         return 0
 
     cdef int room_to_insert(self, uint32_t count) except -1:
-        """Make room for `count` more keys, so that `find` need not."""
+        """Make room for `count` more keys in the segments and the table, so that `find` never has to allocate."""
         cdef size_t segment = (self.keys + count - 1) >> SEGMENT_BITS
         if segment >= self.segments_room:
             self.more_segments()
@@ -452,6 +483,7 @@ cdef class ConflictIndex:
         return 0
 
     cdef int more_segments(self) except -1:
+        """Roughly double the array of segment pointers. The segments themselves do not move."""
         cdef size_t room = 2 * self.segments_room + 4
         segments = <Block **>realloc(self.segments, room * sizeof(Block *))
         if segments == NULL:
@@ -461,7 +493,10 @@ cdef class ConflictIndex:
         return 0
 
     cdef int resize(self, int bits) except -1:
-        """Begin a table of 2**bits words, while there is no old one."""
+        """Begin a resize: allocate a table of 2**bits words, and keep the current table as `old`.
+
+        The previous resize must have finished.
+        """
         if bits > LAST_BITS:
             raise MemoryError("the conflict index is full")
         table = <uint64_t *>calloc(<size_t>1 << bits, sizeof(uint64_t))
@@ -472,7 +507,7 @@ cdef class ConflictIndex:
         return 0
 
     cdef void carry(self, size_t count) noexcept nogil:
-        """Carry `count` more words of the old table over to the new one; drop it after the last."""
+        """Copy `count` more words from the old table to the new table. Free the old table after its last word."""
         cdef size_t mask = (<size_t>1 << self.bits) - 1, at
         cdef size_t end = min(self.carried + count, <size_t>1 << self.old_bits)
         cdef uint64_t word

@@ -1,59 +1,73 @@
-# The table of keys: which ids touch each. Open addressing with linear probing, no tombstones. Text of `scc.pyx`, which
-# includes it.
+# The executor's hash table from a key's hash to the nodes that touch the key. `scc.pyx` includes this file. It uses
+# open addressing with linear probing, and no tombstones. The pure twin is the dict `PyGraphExecutor._keys`.
+#
+# Most keys are touched by a single node and need no key index. So the value of a key is a *tagged pointer*: an address
+# with flags in its two lowest bits, which alignment leaves free.
+#
+# - 0: the bucket is empty.
+# - A `Node` address, plus WRITES if that node writes the key: only this node touches the key. The address is borrowed
+#   from `GraphExecutor.nodes`.
+# - A `KeyIndex` address plus INDEXED: several nodes have touched the key. The bucket owns the key index.
+#
+# All functions here borrow their pointer arguments.
 
 cdef enum:
-    INDEXED = 1
-    WRITES = 2
+    INDEXED = 1  # tag bit: the address is a KeyIndex, and not a Node
+    WRITES = 2  # tag bit, only on a Node address: the node writes the key
 
-    CHUNK = 32  # entries looked up together: their cache misses overlap
-    AHEAD = 16  # entries between asking for a slot and using it
-    LEAST_BITS = 10
+    CHUNK = 32  # how many keys are prefetched together, so that their cache misses overlap
+    AHEAD = 16  # how many entries ahead `GraphExecutor.target` prefetches
+    LEAST_BITS = 10  # the table never shrinks below 2**LEAST_BITS buckets
 
 
-cdef struct Slot:
-    uint64_t key_hash
-    uintptr_t who
+cdef struct Bucket:
+    uint64_t key_hash  # the 64-bit hash that stands for the key. Meaningless in an empty bucket
+    uintptr_t tagged_ptr  # 0, a borrowed Node address, or an owned KeyIndex address: see the top of this file
 
 
 cdef struct Table:
-    Slot *slots
-    size_t keys
-    int bits
+    Bucket *buckets  # an array of 2**bits buckets. Owned; `GraphExecutor.__dealloc__` frees it
+    size_t count  # the number of occupied buckets
+    int bits  # log2 of the number of buckets
 
 
 cdef inline void prefetch_keys(const Table *table, const Entry *entries, uint32_t count) noexcept nogil:
+    """Ask the CPU to load the home buckets of `count` batch entries into its cache."""
     cdef uint32_t i
     for i in range(count):
-        prefetch(table.slots + (mixed(entries[i].key_hash) >> (64 - table.bits)))
+        prefetch(table.buckets + (mixed(entries[i].key_hash) >> (64 - table.bits)))
 
 
-cdef inline Slot *find(const Table *table, uint64_t key_hash) noexcept nogil:
-    """Where the key is, or the empty slot where it would be."""
+cdef inline Bucket *find(const Table *table, uint64_t key_hash) noexcept nogil:
+    """Return the key's bucket, or the empty bucket where it would go. Valid until the next `clear` or `resize_for`."""
     cdef size_t mask = (<size_t>1 << table.bits) - 1
     cdef size_t at = mixed(key_hash) >> (64 - table.bits)
-    while table.slots[at].who and table.slots[at].key_hash != key_hash:
+    while table.buckets[at].tagged_ptr and table.buckets[at].key_hash != key_hash:
         at = (at + 1) & mask
-    return table.slots + at
+    return table.buckets + at
 
 
-cdef void clear(Table *table, Slot *there) noexcept nogil:
-    """Take a key out: close the hole, so that every key is found from its home without tombstones."""
+cdef void clear(Table *table, Bucket *bucket) noexcept nogil:
+    """Empty `bucket`, and shift later keys back into the hole so that probing still finds them.
+
+    If the bucket owned a key index, the caller must have freed it.
+    """
     cdef size_t mask = (<size_t>1 << table.bits) - 1
-    cdef size_t hole = there - table.slots, at = hole, home
+    cdef size_t hole = bucket - table.buckets, at = hole, home
     while True:
         at = (at + 1) & mask
-        if not table.slots[at].who:
+        if not table.buckets[at].tagged_ptr:
             break
-        home = mixed(table.slots[at].key_hash) >> (64 - table.bits)
+        home = mixed(table.buckets[at].key_hash) >> (64 - table.bits)
         if ((at - home) & mask) >= ((at - hole) & mask):
-            table.slots[hole] = table.slots[at]
+            table.buckets[hole] = table.buckets[at]
             hole = at
-    table.slots[hole].who = 0
-    table.keys -= 1
+    table.buckets[hole].tagged_ptr = 0
+    table.count -= 1
 
 
 cdef int resize_for(Table *table, size_t keys) except -1:
-    """Make the table at most half full with that many keys, and not much emptier than that."""
+    """Resize the table for `keys` keys: grow it if it would be over half full, shrink it if under 1/32 full."""
     cdef int bits = table.bits
     while 2 * keys > <size_t>1 << bits:
         bits += 1
@@ -61,14 +75,14 @@ cdef int resize_for(Table *table, size_t keys) except -1:
         bits -= 1
     if bits == table.bits:
         return 0
-    cdef Slot *old = table.slots
+    cdef Bucket *old = table.buckets
     cdef size_t size = <size_t>1 << table.bits, i
-    slots = <Slot *>calloc(<size_t>1 << bits, sizeof(Slot))
-    if slots == NULL:
+    buckets = <Bucket *>calloc(<size_t>1 << bits, sizeof(Bucket))
+    if buckets == NULL:
         raise MemoryError
-    table.slots, table.bits = slots, bits
+    table.buckets, table.bits = buckets, bits
     for i in range(size):
-        if old[i].who:
+        if old[i].tagged_ptr:
             find(table, old[i].key_hash)[0] = old[i]
     free(old)
     return 0

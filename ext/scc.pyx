@@ -1,10 +1,31 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled version of `epaxos/execution/graph.py`; what everything means, and why, is said there.
+"""The compiled executor: it turns decided instances into an execution order, with Tarjan's algorithm.
 
-The table maps a key hash to the ids that touch the key: none (0), one node (its address, with WRITES), or a key index
-(its address, with INDEXED). Addresses of nodes are borrowed: `nodes` owns them, and a node leaves the key indexes
-before it leaves `nodes`. Ids, wait lists and what is missing are Python objects: an instance has few of them, a key has
-none.
+Its pure twin is `epaxos/execution/graph.py`, whose methods and fields have the same names after an underscore.
+
+**The graph.** An instance has an id (epoch, slot, lane) and a batch of commands. Its decision adds `deps`, a vector
+with one slot for each of the `n` lanes. An id is *under* a vector if its slot is at most the vector's slot for its
+lane. A decided instance has an edge to every unexecuted instance under its `deps` that conflicts with it: both touch
+one key, and at least one writes it. Each strongly connected component (SCC) executes as a unit, after the SCCs that it
+reaches, with its ids sorted. An instance is *known* once its batch is, and has a `Node` from then until it executes.
+
+**Edges are not stored.** `keys` maps each key to the nodes that touch it. If there are several, a `KeyIndex` holds them
+in one sorted `SlotList` for each lane and mode (write or read). The edges of a node are then a prefix of each
+conflicting slot list: the slots up to `deps[lane]`. A *target* is a key index that may hold edges of a node.
+
+**A walk** is one run of Tarjan's algorithm, without recursion: see `walk`, `enter`, `next_dependency` and `leave`. It
+differs from the textbook in two ways:
+
+- The graph may be incomplete. A walk that meets an unknown or undecided instance is abandoned. Every node on Tarjan's
+  stack reaches that instance, so all of them are *parked* in one `WaitList`, which is woken when the instance arrives.
+- A hot key has quadratically many edges. So `scan` reads each slot list only once in a walk, and caches the lowest
+  Tarjan index of every prefix.
+
+**Memory.** The dicts in `nodes` own the nodes. `Item.node` and `Bucket.tagged_ptr` borrow a node's address without a
+reference count, so `remove` clears them before it deletes the node from `nodes`. The executor owns the hash table and
+all key indexes. Ids, wait lists and missing ids are Python objects, since they cost per instance and not per key.
+
+A C function declared `int … except -1` returns 0 unless it says otherwise. The value only lets it raise.
 """
 
 from cpython.bytes cimport PyBytes_FromStringAndSize
@@ -22,44 +43,45 @@ from epaxos.command import NOP
 from epaxos.execution.interface import GAPS_MAX
 from epaxos.ids import Frontier, InstanceId
 
-include "lanes.pxi"
-include "keys.pxi"
-include "key_index.pxi"
+include "lanes.pxi"  # Lanes: which ids have executed
+include "keys.pxi"  # Table, Bucket and the tagged pointer
+include "key_index.pxi"  # SlotList, KeyIndex, Node and WaitList
 
 
 # ------------------------------------------------------------------------------------------------------------- executor
 
 
 cdef class GraphExecutor(Lanes):
-    """See `graph.PyGraphExecutor`."""
+    """The executor of one epoch with `n` lanes. It implements `Executor` of `epaxos/execution/interface.py`."""
 
-    cdef bint begun
-    cdef Py_ssize_t waiting_
-    cdef int64_t *reach
-    cdef int64_t *seen
-    cdef list nodes
-    cdef list wait_lists
-    cdef list awaited_slots
-    cdef list gaps
-    cdef list ready
-    cdef set wanted
-    cdef tuple missing_
+    cdef bint begun  # `decide` has been called, so it is too late for `resume` and `restore`
+    cdef Py_ssize_t waiting_  # the number of instances that are decided and not executed
+    cdef int64_t *reach  # by lane: the highest dependency of any node that was ever parked. Owned: 2n words
+    cdef int64_t *seen  # by lane: the slot up to which `gap` has searched. Points to the second half of `reach`
+    cdef list nodes  # by lane: a dict from slot to Node, which owns the node
+    cdef list wait_lists  # by lane: a dict from slot to the wait lists to wake once the lane is known up to that slot
+    cdef list awaited_slots  # by lane: the keys of that `wait_lists` dict, as a min-heap
+    cdef list gaps  # by lane: the set of unknown slots up to `seen`
+    cdef list ready  # the work queue of `drain`: pairs of a node and the woken wait list that it owns, or None
+    cdef set wanted  # the ids that are known but undecided, and that a parked node depends on
+    cdef tuple missing_  # the cached result of `missing`, or None if it must be computed again
 
-    cdef Table table
-    cdef KeyIndex *whole
-    cdef KeyIndex *all
+    cdef Table keys  # from key hash to the nodes that touch the key. Owns its buckets and their key indexes
+    cdef KeyIndex *whole  # the nodes that touch the whole state instead of single keys. Owned
+    cdef KeyIndex *all  # all nodes; a node counts as a writer here if it writes anything. Owned
 
-    cdef uint64_t stamp
-    cdef list path
-    cdef list stack
-    cdef list visited
-    cdef list closed
+    cdef uint64_t stamp  # the number of the current walk. A node or slot list with an older stamp is unvisited
+    cdef list path  # the depth-first path from the root, in place of recursion
+    cdef list stack  # Tarjan's stack: the visited nodes whose SCC is still open
+    cdef list visited  # the nodes of the current walk, by Tarjan index
+    cdef list closed  # the nodes whose SCC this walk has closed. They stay in the key indexes until the walk ends
 
     def __cinit__(self, int n):
+        """Allocate empty structures for `n` lanes. Cython has already run `Lanes.__cinit__`, and zeroed all fields."""
         self.reach = <int64_t *>calloc(2 * <size_t>n, sizeof(int64_t))
-        self.table.bits = LEAST_BITS
-        self.table.slots = <Slot *>calloc(<size_t>1 << LEAST_BITS, sizeof(Slot))
-        if self.reach == NULL or self.table.slots == NULL:
+        self.keys.bits = LEAST_BITS
+        self.keys.buckets = <Bucket *>calloc(<size_t>1 << LEAST_BITS, sizeof(Bucket))
+        if self.reach == NULL or self.keys.buckets == NULL:
             raise MemoryError
         self.seen = self.reach + n
         self.whole = new_key_index(n)
@@ -74,12 +96,13 @@ cdef class GraphExecutor(Lanes):
         self.path, self.stack, self.visited, self.closed = [], [], [], []
 
     def __dealloc__(self):
+        """Free the C memory that the executor owns, even if `__cinit__` failed halfway."""
         cdef size_t i
-        if self.table.slots != NULL:
-            for i in range(<size_t>1 << self.table.bits):
-                if self.table.slots[i].who & INDEXED:
-                    free_key_index(<KeyIndex *>(self.table.slots[i].who & ~<uintptr_t>INDEXED), self.n)
-        free(self.table.slots)
+        if self.keys.buckets != NULL:
+            for i in range(<size_t>1 << self.keys.bits):
+                if self.keys.buckets[i].tagged_ptr & INDEXED:
+                    free_key_index(<KeyIndex *>(self.keys.buckets[i].tagged_ptr & ~<uintptr_t>INDEXED), self.n)
+        free(self.keys.buckets)
         free(self.reach)
         free_key_index(self.whole, self.n)
         free_key_index(self.all, self.n)
@@ -87,7 +110,7 @@ cdef class GraphExecutor(Lanes):
     # ----------------------------------------------------------------------------------------------------- the contract
 
     def learn(self, id_, batch):
-        """See `graph.PyGraphExecutor.learn`."""
+        """Record which keys an undecided instance touches. Does nothing if the instance is already known."""
         cdef int64_t slot
         cdef int lane = self.place(id_, &slot)
         if self.has(lane, slot, id_[1]) or id_[1] in <dict>self.nodes[lane]:
@@ -96,38 +119,41 @@ cdef class GraphExecutor(Lanes):
         self.add(node)
 
     def decide(self, decisions):
-        """See `graph.PyGraphExecutor.decide`."""
+        """Take (id, payload, deps) triples. Return the SCCs that may execute now, in order, as lists of ids.
+
+        All triples are validated first, so a ValueError changes no node.
+        """
         cdef int64_t slot
         cdef list sccs = []
         for id_, _, order in decisions:
             self.place(id_, &slot)
-            self.load(order)
+            self.check_vector(order)
         self.begun = True
         for id_, payload, order in decisions:
-            if self.decided(id_, payload, order):
+            if self.take_decision(id_, payload, order):
                 sccs.append([id_])
         self.drain(sccs)
         return sccs
 
     def resume(self, frontier):
-        """See `graph.PyGraphExecutor.resume`."""
+        """Mark all ids in `frontier` as executed before a restart. Must precede `restore` and `decide`."""
         cdef int lane
         cdef Node node
         watermark, beyond = self.executed()
         if self.begun or any(watermark) or beyond:
             raise ValueError("resumed after the first restored id or decision")
-        self.become(frontier)
+        self.restore_frontier(frontier)
         for lane in range(self.n):
             nodes = <dict>self.nodes[lane]
             for node in list(nodes.values()):
                 if self.has(lane, node.slot, node.id[1]):
-                    self.forget(node)
-            self.known[lane] = self.watermark[lane]
+                    self.remove(node)
+            self.known[lane] = self.low[lane]
             if self.known[lane] + 1 in nodes:
                 self.became_known(lane, self.known[lane] + 1)
 
     def restore(self, ids):
-        """See `graph.PyGraphExecutor.restore`."""
+        """Mark `ids` as executed before a restart. Must precede `decide`."""
         cdef int64_t slot
         cdef int lane
         if self.begun:
@@ -138,7 +164,7 @@ cdef class GraphExecutor(Lanes):
                 self.execute(lane, slot, <Node>(<dict>self.nodes[lane]).get(id_[1]))
 
     def missing(self):
-        """See `graph.PyGraphExecutor.missing`."""
+        """Return the unknown and undecided ids that parked nodes depend on, sorted, for the protocol to fetch."""
         cdef int lane
         if self.missing_ is None:
             unknown = {InstanceId(self.epoch, slot, lane) for lane in range(self.n) for slot in self.gap(lane)}
@@ -146,17 +172,17 @@ cdef class GraphExecutor(Lanes):
         return self.missing_
 
     def waiting(self):
-        """See `graph.PyGraphExecutor.waiting`."""
+        """Return the number of instances that are decided and not executed."""
         return self.waiting_
 
     def reached(self, order, batch):
-        """See `graph.PyGraphExecutor.reached`."""
+        """True if all ids under the vector `order` are known, and those that conflict with `batch` have executed."""
         cdef Node node = Node.__new__(Node), other
         cdef KeyIndex *key_index
-        cdef uintptr_t who
+        cdef uintptr_t tagged_ptr
         cdef uint32_t at
         cdef bint write = False
-        self.load(order)
+        self.check_vector(order)
         node.touch(batch)
         if self.first_unknown(self.vector) >= 0:
             return False
@@ -166,15 +192,15 @@ cdef class GraphExecutor(Lanes):
                 if has_under(key_index, self.n, self.vector, write):
                     return False
             elif at >= 2 and not node.entries[at - 2].flags & WHOLE:
-                who = find(&self.table, node.entries[at - 2].key_hash).who
-                if who and (write or who & WRITES):
-                    other = <Node><void *>(who & ~<uintptr_t>WRITES)
+                tagged_ptr = find(&self.keys, node.entries[at - 2].key_hash).tagged_ptr
+                if tagged_ptr and (write or tagged_ptr & WRITES):
+                    other = <Node><void *>(tagged_ptr & ~<uintptr_t>WRITES)
                     if other.slot <= self.vector[other.lane]:
                         return False
         return True
 
     def contended(self, bytes packed not None):
-        """See `graph.PyGraphExecutor.contended`."""
+        """Return a byte for each command in `packed`: 1 if it conflicts with a known, unexecuted instance, else 0."""
         cdef const unsigned char *start = framed(packed, 0)
         cdef const Entry *entries = entry_table(start)
         cdef uint32_t n = entry_count(start), i
@@ -185,14 +211,14 @@ cdef class GraphExecutor(Lanes):
             raise MemoryError
         for i in range(n):
             if i % CHUNK == 0:
-                prefetch_keys(&self.table, entries + i, min(<uint32_t>CHUNK, n - i))
+                prefetch_keys(&self.keys, entries + i, min(<uint32_t>CHUNK, n - i))
             write = not entries[i].flags & READ
             hit = has_conflict(self.whole, write)
             if not hit:
                 if entries[i].flags & WHOLE:
                     hit = has_conflict(self.all, write)
                 else:
-                    hit = self.conflicts(find(&self.table, entries[i].key_hash).who, write, NULL)
+                    hit = self.conflicts(find(&self.keys, entries[i].key_hash).tagged_ptr, write, NULL)
             if entries[i].flags & CONT and commands:
                 out[commands - 1] |= hit
             else:
@@ -203,6 +229,7 @@ cdef class GraphExecutor(Lanes):
         return result
 
     cdef Node new_node(self, id_, int lane, int64_t slot, batch):
+        """Return an UNDECIDED node for `batch`. It is not in any index until `add` is called."""
         node = <Node>Node.__new__(Node)
         node.touch(batch)
         node.id, node.lane, node.slot = id_, lane, slot
@@ -210,8 +237,12 @@ cdef class GraphExecutor(Lanes):
 
     # ----------------------------------------------------------------------------------------------- what becomes known
 
-    cdef bint decided(self, id_, payload, order) except -1:
-        """Take a decision. True when it has executed already."""
+    cdef bint take_decision(self, id_, payload, order) except -1:
+        """Record one decision. Return True if the instance executed at once, without a walk.
+
+        A NOP does so, and so does a batch that conflicts with no node and has no unknown id under its `deps`. Any other
+        instance is queued in `ready`. A repeated decision is ignored.
+        """
         cdef int64_t slot
         cdef int lane = self.place(id_, &slot)
         cdef Node node = <Node>(<dict>self.nodes[lane]).get(id_[1])
@@ -220,17 +251,17 @@ cdef class GraphExecutor(Lanes):
         if payload is NOP:
             self.execute(lane, slot, node)
             return True
-        self.load(order)
+        self.check_vector(order)
         cdef bint alone = self.first_unknown(self.vector) < 0
         if node is None:
             node = self.new_node(id_, lane, slot, payload)
-            if alone and not self.meets(node, NULL):
+            if alone and not self.may_conflict(node, NULL):
                 self.execute(lane, slot, None)
                 return True
             node.state = READY
             self.add(node)
             self.wake(node, None)
-        elif alone and not self.meets(node, <void *>node):
+        elif alone and not self.may_conflict(node, <void *>node):
             self.execute(lane, slot, node)
             return True
         else:
@@ -244,14 +275,16 @@ cdef class GraphExecutor(Lanes):
         return False
 
     cdef int execute(self, int lane, int64_t slot, Node node) except -1:
+        """Mark an instance as executed outside of a walk. `node` is None if the instance never had a node."""
         if node is not None:
             self.settle(node, EXECUTED)
-            self.forget(node)
+            self.remove(node)
         self.mark_executed(lane, slot)
         self.became_known(lane, slot)
         return 0
 
     cdef int settle(self, Node node, int state) except -1:
+        """Move an UNDECIDED node to READY or EXECUTED, and wake the nodes that waited for its decision."""
         node.state = state
         if self.wanted and node.id in self.wanted:
             self.wanted.remove(node.id)
@@ -260,54 +293,62 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int add(self, Node node) except -1:
+        """Store a new node in `nodes`, which then owns it, and index its address under every key that it touches."""
         cdef int lane = node.lane, n = self.n
         cdef int64_t slot = node.slot
         cdef void *address = <void *>node
         cdef const Entry *entries = node.entries
         cdef bint write
-        cdef Slot *there
+        cdef Bucket *bucket
+        cdef KeyIndex *key_index
         cdef uint32_t i
         (<dict>self.nodes[lane])[node.id[1]] = node
         cdef int wanted = index_add(self.all, n, lane, slot, address, node.writes)
         if node.whole_write or node.whole_read:
             wanted |= index_add(self.whole, n, lane, slot, address, node.whole_write)
-        resize_for(&self.table, self.table.keys + node.count)
+        resize_for(&self.keys, self.keys.count + node.count)
         for i in range(node.count):
             if i % CHUNK == 0:
-                prefetch_keys(&self.table, entries + i, min(<uint32_t>CHUNK, node.count - i))
+                prefetch_keys(&self.keys, entries + i, min(<uint32_t>CHUNK, node.count - i))
             if entries[i].flags & WHOLE:
                 continue
             write = not entries[i].flags & READ
-            there = find(&self.table, entries[i].key_hash)
-            if not there.who:
-                there.key_hash = entries[i].key_hash
-                there.who = <uintptr_t>address | (WRITES if write else 0)
-                self.table.keys += 1
-            elif there.who & INDEXED:
-                wanted |= index_add(<KeyIndex *>(there.who & ~<uintptr_t>INDEXED), n, lane, slot, address, write)
-            elif there.who & ~<uintptr_t>WRITES == <uintptr_t>address:
-                there.who |= WRITES if write else 0
+            bucket = find(&self.keys, entries[i].key_hash)
+            if not bucket.tagged_ptr:
+                bucket.key_hash = entries[i].key_hash
+                bucket.tagged_ptr = <uintptr_t>address | (WRITES if write else 0)
+                self.keys.count += 1
+            elif bucket.tagged_ptr & INDEXED:
+                key_index = <KeyIndex *>(bucket.tagged_ptr & ~<uintptr_t>INDEXED)
+                wanted |= index_add(key_index, n, lane, slot, address, write)
+            elif bucket.tagged_ptr & ~<uintptr_t>WRITES == <uintptr_t>address:
+                bucket.tagged_ptr |= WRITES if write else 0
             else:
-                wanted |= index_add(self.crowd(there), n, lane, slot, address, write)
+                wanted |= index_add(self.promote_to_index(bucket), n, lane, slot, address, write)
         if wanted and node.state == UNDECIDED:
             self.wanted.add(node.id)
             self.missing_ = None
         self.became_known(lane, slot)
         return 0
 
-    cdef KeyIndex *crowd(self, Slot *there) except NULL:
-        node = <Node><void *>(there.who & ~<uintptr_t>WRITES)
-        cdef bint write = there.who & WRITES != 0
+    cdef KeyIndex *promote_to_index(self, Bucket *bucket) except NULL:
+        """Give a key its own key index, because a second node now touches it. The first node moves into the index.
+
+        `bucket` must hold a single node. It owns the new index, and the returned pointer is borrowed.
+        """
+        node = <Node><void *>(bucket.tagged_ptr & ~<uintptr_t>WRITES)
+        cdef bint write = bucket.tagged_ptr & WRITES != 0
         cdef KeyIndex *key_index = new_key_index(self.n)
-        there.who = <uintptr_t>key_index | INDEXED
+        bucket.tagged_ptr = <uintptr_t>key_index | INDEXED
         index_add(key_index, self.n, node.lane, node.slot, <void *>node, write)
         if node.announced:
-            self.index_want(key_index, node.deps, write)
+            self.want(key_index, node.deps, write)
         return key_index
 
-    cdef int forget(self, Node node) except -1:
+    cdef int remove(self, Node node) except -1:
+        """Remove an executed node from all indexes, and then from `nodes`. Key indexes that become empty are freed."""
         cdef const Entry *entries = node.entries
-        cdef Slot *there
+        cdef Bucket *bucket
         cdef KeyIndex *key_index
         cdef uint32_t i
         index_remove(self.all, self.n, node.lane, node.slot)
@@ -315,24 +356,28 @@ cdef class GraphExecutor(Lanes):
             index_remove(self.whole, self.n, node.lane, node.slot)
         for i in range(node.count):
             if i % CHUNK == 0:
-                prefetch_keys(&self.table, entries + i, min(<uint32_t>CHUNK, node.count - i))
+                prefetch_keys(&self.keys, entries + i, min(<uint32_t>CHUNK, node.count - i))
             if entries[i].flags & WHOLE:
                 continue
-            there = find(&self.table, entries[i].key_hash)
-            if not there.who:
+            bucket = find(&self.keys, entries[i].key_hash)
+            if not bucket.tagged_ptr:
                 continue
-            if there.who & INDEXED:
-                key_index = <KeyIndex *>(there.who & ~<uintptr_t>INDEXED)
+            if bucket.tagged_ptr & INDEXED:
+                key_index = <KeyIndex *>(bucket.tagged_ptr & ~<uintptr_t>INDEXED)
                 index_remove(key_index, self.n, node.lane, node.slot)
                 if key_index.writers or key_index.readers:
                     continue
                 free_key_index(key_index, self.n)
-            clear(&self.table, there)
-        resize_for(&self.table, self.table.keys)
+            clear(&self.keys, bucket)
+        resize_for(&self.keys, self.keys.count)
         del (<dict>self.nodes[node.lane])[node.id[1]]
         return 0
 
     cdef int became_known(self, int lane, int64_t slot) except -1:
+        """Record that a slot is now known or executed, and advance `known[lane]` if the slot was the next one.
+
+        Wakes the wait lists that waited for the lane to be known that far.
+        """
         cdef int64_t known = self.known[lane]
         cdef WaitList wait_list
         gaps = <set>self.gaps[lane]
@@ -341,8 +386,8 @@ cdef class GraphExecutor(Lanes):
             self.missing_ = None
         if slot != known + 1:
             return 0
-        nodes, tail = <dict>self.nodes[lane], <set>self.tails[lane]
-        known = max(slot, self.watermark[lane])
+        nodes, tail = <dict>self.nodes[lane], <set>self.beyond[lane]
+        known = max(slot, self.low[lane])
         while (nodes and known + 1 in nodes) or (tail and known + 1 in tail):
             known += 1
         self.known[lane] = known
@@ -355,16 +400,25 @@ cdef class GraphExecutor(Lanes):
 
     # ---------------------------------------------------------------------------------------------------- conflicts
 
-    cdef inline bint conflicts(self, uintptr_t who, bint write, const void *me) noexcept nogil:
-        cdef const KeyIndex *key_index
-        if not who:
-            return False
-        if who & INDEXED:
-            key_index = <KeyIndex *>(who & ~<uintptr_t>INDEXED)
-            return has_conflict(key_index, write) if me == NULL else key_index.writers + key_index.readers > 1
-        return who & ~<uintptr_t>WRITES != <uintptr_t>me and (write or who & WRITES)
+    cdef inline bint conflicts(self, uintptr_t tagged_ptr, bint write, const void *me) noexcept nogil:
+        """True if a write of a key (or a read, without `write`) conflicts with a node in the key's `tagged_ptr`.
 
-    cdef bint meets(self, Node node, const void *me) noexcept:
+        `me` is NULL, or the borrowed address of the asking node, which is indexed too and must not count. With `me`,
+        any second user of an indexed key counts as a conflict. Such a false alarm only costs a walk.
+        """
+        cdef const KeyIndex *key_index
+        if not tagged_ptr:
+            return False
+        if tagged_ptr & INDEXED:
+            key_index = <KeyIndex *>(tagged_ptr & ~<uintptr_t>INDEXED)
+            return has_conflict(key_index, write) if me == NULL else key_index.writers + key_index.readers > 1
+        return tagged_ptr & ~<uintptr_t>WRITES != <uintptr_t>me and (write or tagged_ptr & WRITES)
+
+    cdef bint may_conflict(self, Node node, const void *me) noexcept:
+        """True if `node` may conflict with another node. False is certain, so the node can then skip the walk.
+
+        `me` is the node's borrowed address if it is indexed already, else NULL. With NULL the answer is exact.
+        """
         cdef const Entry *entries = node.entries
         cdef uint32_t i
         if (node.whole_write or node.whole_read) and (me != NULL or has_conflict(self.all, node.whole_write)):
@@ -373,16 +427,20 @@ cdef class GraphExecutor(Lanes):
             return True
         for i in range(node.count):
             if i % CHUNK == 0:
-                prefetch_keys(&self.table, entries + i, min(<uint32_t>CHUNK, node.count - i))
+                prefetch_keys(&self.keys, entries + i, min(<uint32_t>CHUNK, node.count - i))
             if entries[i].flags & WHOLE:
                 continue
-            if self.conflicts(find(&self.table, entries[i].key_hash).who, not entries[i].flags & READ, me):
+            if self.conflicts(find(&self.keys, entries[i].key_hash).tagged_ptr, not entries[i].flags & READ, me):
                 return True
         return False
 
     cdef inline KeyIndex *target(self, Node node, uint32_t at, bint *write) noexcept:
-        """The key index to look into, if there is one."""
-        cdef uintptr_t who
+        """Return target number `at` of `node`, borrowed, and set `write[0]` to whether the node writes there.
+
+        Target 0 is `whole`. Target 1 is `all`, if the node touches the whole state. Target 2 + i is the key index of
+        the batch's entry i. The result is NULL if that target does not apply, or if at most one node touches the key.
+        """
+        cdef uintptr_t tagged_ptr
         cdef const Entry *entry
         if at == 0:
             write[0] = node.writes
@@ -391,18 +449,21 @@ cdef class GraphExecutor(Lanes):
             write[0] = node.whole_write
             return self.all if node.whole_write or node.whole_read else NULL
         entry = &node.entries[at - 2]
-        if at - 2 + AHEAD < node.count:  # the callers go through the entries in order
-            prefetch_keys(&self.table, entry + AHEAD, 1)
+        if at - 2 + AHEAD < node.count:  # prefetch a later key, since the callers ask for the targets in order
+            prefetch_keys(&self.keys, entry + AHEAD, 1)
         write[0] = not entry.flags & READ
         if entry.flags & WHOLE:
             return NULL
-        who = find(&self.table, entry.key_hash).who
-        return <KeyIndex *>(who & ~<uintptr_t>INDEXED) if who & INDEXED else NULL
+        tagged_ptr = find(&self.keys, entry.key_hash).tagged_ptr
+        return <KeyIndex *>(tagged_ptr & ~<uintptr_t>INDEXED) if tagged_ptr & INDEXED else NULL
 
     # ---------------------------------------------------------------------------------------------------------- waiting
 
-    cdef int index_want(self, KeyIndex *key_index, const int64_t *deps, bint write) except -1:
-        """`KeyIndex.want`, and mark what is wanted first."""
+    cdef int want(self, KeyIndex *key_index, const int64_t *deps, bint write) except -1:
+        """Record in `key_index` that a parked node waits for the conflicting instances under `deps`.
+
+        Those that are undecided go into `wanted`. The pure twin is `KeyIndex.want`. Both pointers are borrowed.
+        """
         cdef int i
         cdef uint32_t at
         cdef int64_t slot
@@ -413,7 +474,7 @@ cdef class GraphExecutor(Lanes):
             slot = deps[i if i < self.n else i - self.n]
             if slot <= slot_list.want:
                 continue
-            at = after(slot_list, slot_list.want, slot_list.head, slot_list.end)
+            at = first_above(slot_list, slot_list.want, slot_list.head, slot_list.end)
             slot_list.want = slot
             while at < slot_list.end and slot_list.items[at].slot <= slot:
                 node = <Node>slot_list.items[at].node
@@ -424,6 +485,7 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef set gap(self, int lane):
+        """Return the lowest unknown slots of `lane` that parked nodes wait for, at most GAPS_MAX of them."""
         cdef int64_t seen = max(self.seen[lane], self.known[lane])
         gaps, nodes = <set>self.gaps[lane], <dict>self.nodes[lane]
         while seen < self.reach[lane] and len(gaps) < GAPS_MAX:
@@ -434,6 +496,7 @@ cdef class GraphExecutor(Lanes):
         return gaps
 
     cdef int announce(self, Node node) except -1:
+        """Record what a node waits for when it is first parked, so that `missing` reports those ids."""
         cdef int lane
         cdef uint32_t at
         cdef KeyIndex *key_index
@@ -446,10 +509,15 @@ cdef class GraphExecutor(Lanes):
         for at in range(2 + node.count):
             key_index = self.target(node, at, &write)
             if key_index != NULL:
-                self.index_want(key_index, node.deps, write)
+                self.want(key_index, node.deps, write)
         return 0
 
     cdef int park(self, WaitList wait_list) except -1:
+        """Abandon the walk: put every node on Tarjan's stack into `wait_list`.
+
+        Each node remembers the target at which it was blocked. Its next walk begins there, and so fails early if the
+        node is still blocked.
+        """
         cdef Node node
         for node in self.stack:
             node.state = PARKED
@@ -461,6 +529,7 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int wake(self, Node node, WaitList wait_list) except -1:
+        """Queue `node` for `drain`. `wait_list` holds the nodes that waited for it, or is None."""
         node.wait_list = None
         if wait_list is not None:
             wait_list.woken = True
@@ -468,6 +537,11 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int drain(self, list sccs) except -1:
+        """Walk from every node in `ready`, including nodes queued meanwhile, and append the closed SCCs to `sccs`.
+
+        If the owner of a woken wait list is parked again, its whole list joins the owner's new wait list in one step.
+        Otherwise the members of the list are queued for walks of their own.
+        """
         cdef Node node, other
         cdef WaitList wait_list
         for entry in self.ready:
@@ -486,7 +560,11 @@ cdef class GraphExecutor(Lanes):
         self.ready.clear()
         return 0
 
-    cdef WaitList barrier(self, Node node):
+    cdef WaitList blocking_wait_list(self, Node node):
+        """Return the wait list in which a walk must park when it reaches `node`, or None if it may enter the node.
+
+        An undecided node blocks the walk, and so does a parked node whose wait list has not been woken.
+        """
         if node.state == UNDECIDED and node.wait_list is None:
             node.wait_list = new_wait_list(node)
         if node.wait_list is None:
@@ -497,23 +575,27 @@ cdef class GraphExecutor(Lanes):
     # ---------------------------------------------------------------------------------------------------------- walking
 
     cdef int walk(self, Node root, list sccs) except -1:
+        """Run Tarjan's algorithm from `root`, and append each SCC that closes to `sccs`, dependencies first.
+
+        If the walk is blocked, the nodes still on the stack are parked. SCCs that closed before then stay executed.
+        """
         cdef Node node, found
         cdef WaitList wait_list
         self.stamp += 1
         wait_list = self.enter(root)
         while wait_list is None and self.path:
             node = <Node>self.path[len(self.path) - 1]
-            found = self.next(node)
+            found = self.next_dependency(node)
             if found is None:
                 self.leave(node, sccs)
             else:
-                wait_list = self.barrier(found)
+                wait_list = self.blocking_wait_list(found)
                 if wait_list is None:
                     wait_list = self.enter(found)
         if wait_list is not None:
             self.park(wait_list)
         for node in self.closed:
-            self.forget(node)
+            self.remove(node)
             self.mark_executed(node.lane, node.slot)
         self.path.clear()
         self.stack.clear()
@@ -522,6 +604,10 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef WaitList enter(self, Node node):
+        """Visit `node`: give it the next Tarjan index, and push it on `stack` and `path`.
+
+        Return None, or a new wait list to park in if an id under its `deps` is unknown, since that id might conflict.
+        """
         cdef int lane
         node.state = READY
         node.wait_list = None
@@ -544,19 +630,23 @@ cdef class GraphExecutor(Lanes):
         (<list>wait_lists[slot]).append(wait_list)
         return wait_list
 
-    cdef Node next(self, Node node):
+    cdef Node next_dependency(self, Node node):
+        """Return the next dependency of `node` that this walk has not visited, or None if there are no more.
+
+        `node.step` and `node.part` keep the position between calls, as the loop variable of a recursive version would.
+        """
         cdef uint32_t targets = 2 + node.count, at
         cdef bint write = False
         cdef int parts
         cdef KeyIndex *key_index
         cdef void *found
         while node.step < targets:
-            at = node.hint + node.step  # both are below `targets`, and a division would cost more than the lookup
+            at = node.hint + node.step  # modulo `targets` below, by subtraction: a division is slower
             key_index = self.target(node, at if at < targets else at - targets, &write)
             if key_index != NULL and has_conflict(key_index, write):
                 parts = 2 * self.n if write else self.n
                 while node.part < parts:
-                    found = self.go_past(&key_index.slot_lists[node.part], node)
+                    found = self.scan(&key_index.slot_lists[node.part], node)
                     if found != NULL:
                         return <Node>found
                     node.part += 1
@@ -564,8 +654,13 @@ cdef class GraphExecutor(Lanes):
             node.part = 0
         return None
 
-    cdef void *go_past(self, SlotList *slot_list, Node node) noexcept:
-        """`PyGraphExecutor._pass`."""
+    cdef void *scan(self, SlotList *slot_list, Node node) noexcept:
+        """Follow the edges from `node` into `slot_list`. Return the first unvisited node, as a borrowed address.
+
+        Return NULL if all were visited, after lowering `node.low` to the lowest index among those still on the stack.
+        `Item.low` caches that minimum for each prefix. So later nodes of the same walk resume at `slot_list.passed`,
+        and find the minimum for their own prefix by a binary search.
+        """
         cdef int64_t bound = node.deps[node.part if node.part < self.n else node.part - self.n]
         cdef Item *items = slot_list.items
         cdef uint32_t at, last
@@ -588,16 +683,24 @@ cdef class GraphExecutor(Lanes):
             items[at].low = low
             at += 1
         slot_list.passed = at
-        last = after(slot_list, bound, slot_list.head, at)
+        last = first_above(slot_list, bound, slot_list.head, at)
         low = self.on_stack(items[last - 1].low) if last > slot_list.head else NOTHING
         if low != NOTHING and low < node.low:
             node.low = low
         return NULL
 
     cdef inline int32_t on_stack(self, int32_t low) noexcept:
+        """Return the Tarjan index `low` if its node is still on the stack, else NOTHING.
+
+        Higher indices leave the stack first. So if the minimum of a prefix has left, the whole prefix has.
+        """
         return low if low != NOTHING and (<Node>self.visited[low]).state == READY else NOTHING
 
     cdef int leave(self, Node node, list sccs) except -1:
+        """Finish `node`, whose dependencies have all been visited: pop it from `path`, and pass its low-link up.
+
+        If it is the root of an SCC, pop that SCC from the stack and append its sorted ids to `sccs`.
+        """
         cdef Node above, member
         cdef list scc = []
         self.path.pop()

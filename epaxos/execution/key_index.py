@@ -16,17 +16,18 @@ from epaxos.packing import walk
 
 UNDECIDED: Final = 0
 READY: Final = 1
-"""Decided, and nothing is known that it waits for."""
+"""Decided, and either queued for a walk or on the stack of the current walk."""
 PARKED: Final = 2
-"""Decided, and in a wait list. It waits for the event that wakes the wait list, unless that has come."""
+"""Decided, and waiting in a wait list."""
 EXECUTED: Final = 3
 
 NOTHING: Final = -1
+"""In place of a Tarjan index: no node."""
 
 
 class Touch(NamedTuple):
-    """The keys that a batch touches, in the order of its entries. Keys may repeat. Entries on the whole state are
-    apart."""
+    """The keys that a batch touches, in the order of its entries. Keys may repeat. Entries for the whole state only set
+    the flags below."""
 
     keys: list[tuple[int, bool]]
     """(key hash, True if it is written)."""
@@ -51,7 +52,7 @@ def touched(batch: Batch) -> Touch:
 
 
 class Node:
-    """One known, unexecuted id."""
+    """A vertex of the graph: one instance whose batch is known, and which has not executed."""
 
     __slots__ = (
         "announced",
@@ -78,12 +79,12 @@ class Node:
         self.deps: Vector = ()
         self.state = UNDECIDED
         self.wait_list: WaitList | None = None
-        """The wait list in which it was parked last. While it is undecided, the wait list of the ids that wait for its
+        """If the node is parked, the list that it waits in. If it is undecided, the list that waits for its
         decision."""
         self.announced = False
         """True if its key indexes know what it waits for (`KeyIndex.want`)."""
         self.stamp = 0
-        """The walk that visited it last. The next four fields belong to that walk."""
+        """The number of the last walk that visited the node. The next four fields belong to that walk."""
         self.index = 0
         self.low = 0
         self.step = 0
@@ -91,7 +92,7 @@ class Node:
         self.part = 0
         """The number of slot lists of the current target that it has finished."""
         self.hint = 0
-        """The target to begin with: the one where it was blocked last."""
+        """The target to begin with: the one at which the node was last blocked."""
 
     @property
     def targets(self) -> int:
@@ -100,11 +101,11 @@ class Node:
 
 
 class WaitList:
-    """Ids that reach one id, the owner, and wait as long as the owner waits.
+    """Parked nodes that all reach one node, the owner, and so cannot execute before it.
 
-    The owner waits for one event: its own decision, or that a lane is known up to a slot. The event wakes the wait
-    list. If the owner is then parked elsewhere, its wait list becomes a part of the other one. So the ids behind a long
-    chain are not looked at again for each link of the chain.
+    The owner waits for one event: its own decision, or a lane becoming known up to a slot. That event wakes the list.
+    If the owner is then parked again, this list is merged into the owner's new list, as in union-find. So nodes at the
+    end of a long chain are not walked again for each link of the chain.
     """
 
     __slots__ = ("into", "members", "owner", "parts", "woken")
@@ -112,14 +113,14 @@ class WaitList:
     def __init__(self, owner: Node) -> None:
         self.owner = owner
         self.members: list[Node] = []
-        """Some of them may have moved to another wait list since."""
+        """The nodes that were parked here. Some may have moved to another wait list since."""
         self.parts: list[WaitList] = []
-        """Wait lists that are parts of this one."""
+        """The wait lists that were merged into this one."""
         self.into: WaitList | None = None
         self.woken = False
 
     def top(self) -> WaitList:
-        """Return the wait list that this one is a part of in the end, or itself."""
+        """Return the list that this one was finally merged into, or itself."""
         wait_list = self
         while wait_list.into is not None:
             if wait_list.into.into is not None:
@@ -128,7 +129,7 @@ class WaitList:
         return wait_list
 
     def put_into(self, other: WaitList) -> None:
-        """Become a part of `other`."""
+        """Merge this wait list into `other`, without touching its members."""
         self.into = other
         other.parts.append(self)
 
@@ -153,8 +154,8 @@ class SlotList:
         self.head = 0
         """The index of the first id. Entries before it are gone, so removing the first one is cheap."""
         self.want = 0
-        """Decided ids wait for everything here up to this slot. It never falls: nothing undecided can appear below an
-        id that has executed."""
+        """Parked nodes wait for every id in this list up to this slot. It never falls: nothing undecided can appear
+        below an id that has executed."""
         self.stamp = 0
         """The walk that `lows` belongs to."""
         self.lows: list[int] = []
@@ -216,11 +217,11 @@ class KeyIndex:
         self.readers = 0
 
     def conflicting(self, write: bool) -> list[SlotList]:
-        """Return the slot lists that conflict with a writer, or with a reader."""
+        """Return the slot lists that conflict with a write of the key, or with a read if `write` is false."""
         return self.slot_lists if write else self.slot_lists[: len(self.slot_lists) // 2]
 
     def has_conflict(self, write: bool) -> bool:
-        """True if anything here conflicts with a writer, or with a reader."""
+        """True if an id here conflicts with a write of the key, or with a read if `write` is false."""
         return self.writers > 0 or (write and self.readers > 0)
 
     def add(self, lane: ReplicaId, slot: int, write: bool) -> bool:
@@ -246,5 +247,5 @@ class KeyIndex:
         ]
 
     def has_under(self, deps: Vector, write: bool) -> bool:
-        """True if anything up to `deps` conflicts with a writer, or with a reader."""
+        """Like `has_conflict`, but only the ids under `deps` count."""
         return any(slot_list.has_under(deps[slot_list.lane]) for slot_list in self.conflicting(write))

@@ -1,29 +1,30 @@
 """The conflict index: which registered instances a batch conflicts with, as one slot for each lane.
 
-For every key hash and lane it holds the highest slot that writes the key, and the highest that only reads it. The
-dependencies of a batch are the maxima over its keys: a read takes the writes, a write takes both. A vector stands for
-every instance up to it (D1). More dependencies than needed only delay a command. With one too few, two conflicting
-commands could each lack the other, and replicas would run them in different orders.
+For every key hash and lane, the index holds the highest slot that writes the key, and the highest slot that only reads
+it. The dependencies of a batch are the maxima over its keys: a read depends on the writes, and a write on both writes
+and reads. A vector stands for every conflicting instance up to its slots (D1). Extra dependencies only delay a command.
+If a dependency were missing, two conflicting commands could each omit the other, and replicas would run them in
+different orders.
 
 A *lane* is the sequence of slots that one replica coordinates, and an instance is *registered* once it is in the index.
 `initDep` is the dependencies that its coordinator proposes. A recovery may decide a *NOP* in place of the command.
 
-**No command is ordered through another** (D5). Say that w, x and z write one key, in that order, and x depends on w. It
-is not enough that z names x: x may become a NOP, which has no dependencies, and replicas could then run w and z in
-either order. Reads in the log are registered too. Otherwise a later write would not name them, and two readers could
-see two writes in opposite orders.
+**No command is ordered only through another command** (D5). Say that w, x and z write one key, in that order, and x
+depends on w. It is not enough that z depends on x: x may become a NOP, which has no dependencies, and replicas could
+then run w and z in either order. Reads in the log are registered too. Otherwise a later write would not depend on them,
+and two readers could see two writes in opposite orders.
 
 **An instance stays in the index after it executes or becomes a NOP** (D3). Another replica may not have executed it
-yet, and would run a later command first. Recovery relies on it too. Say that B proposes y, which reaches only E, and
-becomes a NOP without E's knowledge. B drops y, and acknowledges A's conflicting x without naming y. A decides x on the
-fast path, and A and B fall silent. A recovery of x finds y at E, and neither names the other. It reasons: "B had y
-first and would have named it, so x had no fast quorum", and drops a write that a client was told of (S45).
+yet, and would run a later command first. Recovery relies on this rule too. Say that B proposes y, which reaches only E,
+and becomes a NOP without E's knowledge. B drops y, and acknowledges A's conflicting x without naming y. A decides x on
+the fast path, and A and B fall silent. A recovery of x finds y at E, and neither instance depends on the other. It
+reasons: "B had y first and would have named it, so x had no fast quorum", and drops an acknowledged write (S45).
 
 Only `garbage_collect` removes ids: those up to a *low watermark*, a vector of instances that a majority has in its
-snapshots. That is safe because the caller joins the watermark into every `initDep` and acknowledgement, which so still
-name those ids (D6). The memory is up to 2n words for every key named since.
+snapshots. That is safe because the caller joins the watermark into every `initDep` and acknowledgement, so these still
+cover the removed ids (D6). The index takes up to 2n words for every key that was used since the watermark.
 
-`PyConflictIndex` is the pure-Python fallback of `ext/conflicts.pyx`; `ConflictIndex` is the one in use.
+`PyConflictIndex` is the pure twin of `ext/conflicts.pyx`. `ConflictIndex` is the compiled class if that is built.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ from epaxos.packing import walk
 
 NO_LANE: Final = -1
 SWEEP: Final = 4
-"""The number of keys that `tidy` checks for each key that is registered. Above 1, so that tidying keeps up."""
+"""How many old keys `tidy` checks for each key that is registered. Above 1, so that sweeping outpaces new keys."""
 
 
 class PyConflictIndex:
     """All registered instances of one epoch of `n` lanes, by the keys that they touch. The epoch of an id is ignored.
 
-    Methods that take an id raise ValueError for a lane or a slot that cannot exist. Those that take a batch raise
-    ProtocolError if it holds no valid packed commands. Both do so before they change anything.
+    Methods raise ValueError for an id whose lane or slot is out of range, and ProtocolError for a malformed batch. The
+    index is unchanged after either error.
     """
 
     __slots__ = ("_all", "_keys", "_low_watermark", "_n", "_unswept", "_whole")
@@ -54,23 +55,24 @@ class PyConflictIndex:
             raise ValueError(f"{n} lanes")
         self._n = n
         self._keys: dict[int, tuple[list[int], list[int]]] = {}
-        """Key hash -> the highest slot of each lane, for writes and for reads. The flag READ is the index."""
+        """Key hash -> the highest slot of each lane, as a pair (writes, reads). An entry's READ flag indexes the
+        pair."""
         self._all: tuple[list[int], list[int]] = ([0] * n, [0] * n)
         """The highest slots over all instances. A command that touches the whole state conflicts with these."""
         self._whole: tuple[list[int], list[int]] = ([0] * n, [0] * n)
         """The highest slots of the commands that touch the whole state. Every command is checked against these."""
         self._low_watermark: Vector = (0,) * n
-        """The low watermark of garbage collection. No answer names an id up to it."""
+        """The ids up to this vector are garbage-collected, and are never reported as conflicts."""
         self._unswept: dict[int, tuple[list[int], list[int]]] = {}
-        """The former entries of `_keys` that `tidy` has yet to check. A key is in only one of the two maps."""
+        """The keys that `tidy` has yet to check, moved here from `_keys`. A key is in only one of the two maps."""
 
     def lead(self, id_: InstanceId, batch: Batch) -> Vector:
         """Register a new instance at its coordinator, and return its `initDep`: its conflicts in all lanes.
 
-        Only the coordinator orders its own lane (D2), so nothing else would put the instance behind the earlier ones.
-        Raises ValueError if `id_` is not above all of them.
+        The result includes the coordinator's own lane, since no other replica orders the instance after the earlier
+        instances of that lane (D2). Raises ValueError if `id_` is not above all of those.
         """
-        self._check(id_)
+        self._check_id(id_)
         if id_.slot <= max(self._all[0][id_.lane], self._all[READ][id_.lane], self._low_watermark[id_.lane]):
             raise ValueError(f"{id_} is not above the ids of its lane registered before")
         deps = self.conflicts(batch)
@@ -78,28 +80,27 @@ class PyConflictIndex:
         return deps
 
     def preaccept(self, id_: InstanceId, batch: Batch, init_dep: Vector) -> Vector:
-        """Register an instance at another replica. Return the acknowledgement: `init_dep` joined with the conflicts
-        here.
+        """Register another replica's instance, and return `init_dep` joined with the conflicts known here.
 
-        The entry of the id's own lane stays as its coordinator set it (D2). PreAccepts may overtake each other. If A.6
-        arrives before A.5, the acknowledgement of A.5 would otherwise name A.6, which covers A.5 itself.
+        The entry for the instance's own lane stays as its coordinator set it (D2), because PreAccepts may overtake each
+        other. If A.6 arrives before A.5, the acknowledgement of A.5 would otherwise name A.6, which covers A.5 itself.
         """
-        self._check(id_)
+        self._check_id(id_)
         self._check_vector(init_dep)
         deps = join(init_dep, self.conflicts(batch, id_.lane))
         self._add(id_, batch)
         return deps
 
     def register(self, id_: InstanceId, batch: Batch) -> None:
-        """Name `id_` in every later answer. Idempotent; ids may come in any order."""
-        self._check(id_)
+        """Add an instance, so that later conflicting batches depend on it. Idempotent; ids may come in any order."""
+        self._check_id(id_)
         self._add(id_, batch)
 
     def conflicts(self, batch: Batch, skip_lane: ReplicaId = NO_LANE) -> Vector:
-        """Return the conflicts of `batch` without registering it. The entry of `skip_lane` is 0.
+        """Return the conflicts of `batch` without registering it. The entry for `skip_lane` is 0.
 
-        So is an entry up to the low watermark: those ids are garbage-collected, even if `tidy` has not reached them.
-        The caller adds the watermark to the dependencies, and that covers them.
+        An entry at or below the low watermark is 0 too, even if `tidy` has not yet removed its key. The caller covers
+        those garbage-collected ids by adding the watermark to the dependencies.
         """
         columns = [[0] * self._n, self._whole[0]]
         for hash_, _, _, _, flags in walk(batch.data, HEADER.size):
@@ -114,13 +115,13 @@ class PyConflictIndex:
         return tuple(deps)
 
     def garbage_collect(self, low_watermark: Vector) -> None:
-        """Answer from now on as if no id up to `low_watermark` were registered, now or later.
+        """Stop reporting the ids up to `low_watermark` as conflicts, even if they are registered later.
 
         The watermark never falls, since the keys below it may be gone.
 
-        To visit all keys now would stall every command. So keys without other ids leave memory later, a few with each
-        registration, and a new pass begins only once the last has ended. Raises ValueError for a vector of another
-        shape.
+        Visiting all keys now would stall every command. So `tidy` frees the unneeded keys later, a few with each
+        registration, and a new sweep begins only once the previous sweep has ended. Raises ValueError for a vector of
+        the wrong shape.
         """
         self._check_vector(low_watermark)
         self._low_watermark = join(self._low_watermark, low_watermark)
@@ -128,9 +129,9 @@ class PyConflictIndex:
             self._unswept, self._keys = self._keys, {}
 
     def tidy(self, count: int) -> None:
-        """Look at `count` more keys, and drop those without an id above the low watermark.
+        """Check `count` more keys of the current sweep, and drop those without an id above the low watermark.
 
-        Registrations do so by themselves. Call it for an index that gets no more of them.
+        Every registration calls this method. Call it directly only for an index that gets no more registrations.
         """
         for _ in range(min(count, len(self._unswept))):
             key_hash, slots = self._unswept.popitem()
@@ -154,7 +155,7 @@ class PyConflictIndex:
     def _slots(self, key_hash: int) -> tuple[list[int], list[int]] | None:
         return self._keys.get(key_hash) or self._unswept.get(key_hash)
 
-    def _check(self, id_: InstanceId) -> None:
+    def _check_id(self, id_: InstanceId) -> None:
         if not (0 <= id_.lane < self._n and 1 <= id_.slot <= MAX_SLOT):
             raise ValueError(f"{id_} has no place in an index of {self._n} lanes")
 
