@@ -43,9 +43,11 @@ from epaxos.command import NOP
 from epaxos.execution.interface import GAPS_MAX
 from epaxos.ids import Frontier, InstanceId
 
-include "lanes.pxi"  # Lanes: which ids have executed
-include "keys.pxi"  # Table, Bucket and the tagged pointer
-include "key_index.pxi"  # SlotList, KeyIndex, Node and WaitList
+# lanes.pxi defines the base class Lanes, keys.pxi the hash table and its tagged pointers, and key_index.pxi the classes
+# SlotList, KeyIndex, Node and WaitList.
+include "lanes.pxi"
+include "keys.pxi"
+include "key_index.pxi"
 
 
 # ------------------------------------------------------------------------------------------------------------- executor
