@@ -1,14 +1,15 @@
-"""One EPaxos instance at one replica: its state in memory, that of the roles which lead it, and its record on disk.
+"""One EPaxos instance at one replica: its state in memory, the state of its proposer, and its record on disk.
 
 An *instance* is one slot of the log. Its *coordinator* proposes a batch in PreAccept, with `initDep`: the conflicting
 instances that it knows. Each replica *registers* the batch, so that its later answers name it, and acknowledges it. A
 *fast decision* is made, without votes, if a fast quorum adds nothing to `initDep`. Otherwise a *slow quorum*, which is
 a majority, votes. A *recovery* finishes the instance at a higher ballot, and may decide a NOP, which drops the batch.
 
-An *immediate* instance is registered on arrival. A *scheduled* one is held until an agreed time, `process_at`, and one
-majority answers: its *order quorum*. It is *unanimous* if equal answers of that majority decide it without votes.
+An *immediate* instance is registered on arrival. A *scheduled* instance is held until an agreed time, `process_at`, and
+only one majority acknowledges it: its *order quorum*. A scheduled instance is *unanimous* if equal acknowledgements
+from that majority decide it without votes.
 
-`state` holds the instances of a replica, and saves and restores their records.
+The module `state` holds all instances of a replica, and saves and restores their records.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ class Phase(enum.IntEnum):
 
 
 class Own(enum.Enum):
-    """The acknowledgements that this replica gives to itself. Each counts like that message of a peer, once it is
-    durable.
+    """The answers that this replica gives to its own requests. Each value names the message that a peer would send.
+
+    Such an answer counts towards a quorum only once its record is durable.
 
     Say that A counted its own vote at once, decided x with B's, replied to its client and lost power. A recovery by A
     and C would find no vote, and could drop the write.
@@ -67,42 +69,46 @@ class Own(enum.Enum):
 @quick
 @dataclass(slots=True)
 class Leading:
-    """The coordinator's volatile state of an instance. It is lost in a restart, which begins a new *incarnation*."""
+    """The coordinator's in-memory state for one of its instances. It is not saved, so a restart loses it."""
 
     deadline_us: int
     sent_us: int
     plan: Plan = field(default_factory=Plan)
     unsent: PreAccept | None = None
-    """The PreAccept of a scheduled instance, until its record is durable. A crash could free its slot before."""
+    """The PreAccept of a scheduled instance, held until its record is durable. Before that, a crash could free the
+    slot."""
     ahead_us: int = 0
-    """The time from the sending of a scheduled instance to its `process_at`."""
+    """For a scheduled instance: how long before its agreed time, `process_at`, the PreAccept was sent."""
     after: int = NEWEST
-    """The save for which an immediate PreAccept waits, so that no restart gives its slot to another batch.
+    """The save that must be durable before the PreAccept leaves, so that a restart cannot reuse the slot.
 
-    That is its own record's, or an earlier one that has reserved the slot, which spares the wait for a sync (E1).
+    This is either the save of the instance's record, or an earlier save that reserved the slot. With the earlier save,
+    the PreAccept need not wait for a sync (E1).
     """
     is_withheld: bool = False
     """True while a fast decision may not execute, since a crash of this replica could still erase it (F2).
 
-    That ends once it is durable, or once the replicas have agreed whose answers would make a recovery repeat it.
+    The wait ends once the decision is durable, or once the required acceptors have agreed, whose answers would make a
+    recovery repeat the decision.
     """
     skipped: tuple[ReplicaId, ...] = ()
-    """The peers to which the PreAccept has not gone, to spare them a sync. They get it if the others are late."""
+    """The peers that were not sent the PreAccept, to spare them a sync. They get it if the other peers answer late."""
     resent: int = 0
     """The number of retransmissions so far."""
     has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
-    Once it has told a recoverer that it decided nothing, that one may propose a NOP, so late acknowledgements must not
-    make it decide the batch (I11). After a restart it no longer knows what it has proposed at ballot 0, and could
-    propose a second value there (I6).
+    Once the coordinator has told a recoverer that it decided nothing, the recoverer may propose a NOP. So late
+    acknowledgements must not make the coordinator decide the batch (I11). After a restart it no longer knows what it
+    has proposed at ballot 0, and could propose a second value there (I6).
     """
     timed: bool = False
-    """True once T_fast is set: the timeout for a fast quorum. Before a slow quorum has answered it would not help."""
+    """True once the timer that ends the wait for a fast quorum (T_fast) is set. It is set when a majority has
+    answered."""
     is_fast_overdue: bool = False
-    """True once T_fast has passed. A slow quorum is enough then, so that a silent peer does not stall the batch."""
+    """True once the wait for a fast quorum has timed out. A majority then suffices to begin the slow path."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
-    """The dependencies in each replica's acknowledgement of PreAccept, this replica's durable one included."""
+    """The dependencies that each replica has acknowledged. This replica's entry is added once its record is durable."""
     with_batch: set[ReplicaId] = field(default_factory=set)
     """The replicas known to hold the payload, so that their Commit can omit it."""
 
@@ -112,17 +118,17 @@ class Leading:
 
 
 class Held(NamedTuple):
-    """A scheduled PreAccept that waits for its time."""
+    """The PreAccept of a scheduled instance, which this replica holds until the instance's agreed time."""
 
     until_us: int
     """The cluster time at which the instance is registered."""
     late_us: int
-    """The time from its `process_at` to its arrival. Negative if it was in time."""
+    """How long after its agreed time, `process_at`, the PreAccept arrived. Negative if it arrived in time."""
     message: PreAccept
 
 
 class Stage(enum.Enum):
-    """The stages of a recovery, each named after the replies that it waits for."""
+    """The stages of a recovery. Each value says what the recovery waits for in that stage."""
 
     EVIDENCE = "RecoverOK from a slow quorum"
     VALIDATION = "ValidateOK from all of Q"
@@ -132,15 +138,16 @@ class Stage(enum.Enum):
 
 @dataclass(slots=True)
 class Recovery:
-    """A ballot that this replica leads.
+    """The in-memory state of a recovery that this replica leads: one attempt to finish one instance, at one ballot.
 
     If the replies show no vote, a value may still have been decided without votes: the *candidate*. A *competitor* is a
-    conflicting instance with no order between it and the candidate. The two must not both be decided so, or replicas
-    would run them in different orders. The recoverer therefore *validates* the candidate: it asks for competitors.
+    conflicting instance such that neither it nor the candidate depends on the other. If both were decided like that,
+    replicas would run them in different orders. The recoverer therefore *validates* the candidate: it asks the replicas
+    for competitors.
 
-    It is lost in a restart, which goes on with a larger ballot. Say that D proposes the batch at ballot 4, restarts,
-    uses ballot 4 again, and proposes a NOP on other replies. A later recovery would find both votes at one ballot, and
-    could not tell which was chosen (S30).
+    A restart loses this state, and the next attempt uses a larger ballot. Say that D proposes the batch at ballot 4,
+    restarts, uses ballot 4 again, and proposes a NOP on other replies. A later recovery would find both votes at one
+    ballot, and could not tell which was chosen (S30).
     """
 
     ballot: Ballot
@@ -152,35 +159,40 @@ class Recovery:
     """The monotonic time at which the stage began."""
     replies: dict[ReplicaId, RecoverOK] = field(default_factory=dict)
     is_extended: bool = True
-    """True while the recovery waits for more than a slow quorum. More answers make waiting for competitors rarer."""
+    """True while the recovery waits for answers beyond a majority. More answers often spare it a wait for
+    competitors."""
     evidence_until_us: int | None = None
-    """The monotonic time at which that wait ends. It is set once a slow quorum has answered."""
+    """The monotonic time at which the wait for answers beyond a majority ends. Set once a majority has answered."""
     quorum: frozenset[ReplicaId] = frozenset()
-    """Q: the replicas whose replies gave the candidate. All must validate, since any one may know a competitor."""
+    """Q: the replicas whose answers to Recover were used. Each must validate, since any of them may know a
+    competitor."""
     k: int = 0
-    """The number of replicas in Q that pre-accepted exactly `initDep`. Too few of them rule out a fast decision."""
+    """The number of replicas in `quorum` that agreed with the coordinator's `initDep`. If it is too low, the instance
+    cannot have been decided on the fast path."""
     candidate: Validate | None = None
-    """The value that may have been decided without votes, as the Validate that Q is sent."""
+    """The value that may have been decided without votes, in the form of the Validate message that `quorum` is sent."""
     is_early: bool = False
     """True if Validate was sent with Recover, which saves a round trip (K7)."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
-    """Competitors -> True if one rules the candidate out, for example because it is decided (V2, K3, K4).
+    """Each competitor's id -> True if that competitor rules the candidate out, as a decided one does (V2, K3, K4).
 
-    The recovery waits for the others. One that becomes a NOP or depends on the candidate is removed (W2).
+    The recovery waits for the decisions of the competitors marked False. A competitor is removed once it becomes a NOP
+    or is decided with a dependency on the candidate (W2).
     """
     is_partial: bool = False
-    """True if a replica in Q named only some competitors. The others may rule the candidate out (W6)."""
+    """True if a replica could report only some of its competitors. An unreported competitor may still rule the
+    candidate out (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
     """The competitors in `against` that are scheduled instances (L6).
 
-    The coordinator of an immediate competitor registered it first, and so cannot have agreed with the candidate. That
-    of a scheduled one may have, so these prove less.
+    The coordinator of an immediate competitor registered its own instance first, and so cannot have agreed with the
+    candidate. The coordinator of a scheduled competitor may have agreed, so these are weaker evidence against it.
     """
 
     @property
     def needs_all_of_q(self) -> bool:
-        """True if one silent replica in Q can hold up this stage for ever."""
+        """True if this stage needs every replica in `quorum`, so that one silent replica can block it for ever."""
         return self.stage is Stage.VALIDATION or self.stage is Stage.COMPETITORS
 
     def enter(self, stage: Stage, now_us: int) -> None:
@@ -233,46 +245,51 @@ class Instance:
         newest vote, and would be decided too (S1).
         """
         self.nop = False
-        """True if the vote (ACC) or the decision (COM) is NOP. Otherwise it is `batch`."""
+        """True if this replica's vote (in phase ACC) or the decision (in phase COM) is a NOP instead of `batch`."""
         self.dep: Vector = ()
-        """The dependencies of the acknowledgement, the latest vote or the decision, or () before the first."""
+        """The dependencies in this replica's acknowledgement, latest vote or decision, whichever is newest. () before
+        any."""
         self.batch: Batch | None = None
         self.init_dep: Vector | None = None
-        """The dependencies in PreAccept, written once. Set if this replica has registered the id.
+        """The dependencies that the coordinator proposed in PreAccept. Written once, when the id is registered here.
 
-        A fast decision has exactly these. So a recovery that finds no vote knows the one value that it must not lose.
+        A fast decision has exactly these dependencies. So a recovery that finds no vote knows the only value that may
+        have been decided.
         """
         self.ack_dep: Vector | None = None
         """The dependencies in this replica's acknowledgement of PreAccept, written once.
 
-        A fast decision may rest on that answer. A recovery that read a second one could make the write a NOP (I2).
+        A fast decision may rest on that acknowledgement. If a recovery later read a different value here, it could turn
+        the decided write into a NOP (I2).
         """
         self.kind = IMMEDIATE
-        """The kind of the instance, as in PreAccept. It and the bitmap `oq` are written with `init_dep`."""
+        """IMMEDIATE, VOTED or UNANIMOUS, as the PreAccept said. `kind` and the quorum bitmap `oq` are set with
+        `init_dep`."""
         self.oq = 0
         self.tried: Vector = ()
-        """Of a unanimous instance: the lane-wise minimum of its candidates that were validated here, or ().
+        """For a unanimous instance: the lane-wise minimum of all candidates that were validated here, or ().
 
         A *candidate* is the dependencies that a recovery means to propose. Say that x is validated here without y, and
         the recovery of y then asks to validate y without x. This record shows that x may be decided without y, so y
         becomes a NOP. Otherwise both could be decided, and replicas would run them in different orders (K3).
         """
-        # everything below is lost in a restart
+        # The fields below are not saved, so a restart loses them.
         self.write_seq = 0
-        """The `write_seq` of the save that holds the newest state."""
+        """The sequence number of the last save of this instance."""
         self.stored_batch = False
         """True if the batch has been saved. It is written only once."""
         self.learned = False
-        """True if the executor has got a `Learn` with the batch's keys. Commands on other keys then need not wait."""
+        """True once a `Learn` has told the executor the batch's keys, so that commands on other keys need not wait for
+        it."""
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
-        """Of a scheduled instance: the acknowledgements of its order quorum."""
+        """For a scheduled instance: the dependencies that each member of its quorum has acknowledged."""
         self.votes: dict[tuple[Ballot, bool, Vector], set[ReplicaId]] = {}
-        """The voters of each (ballot, is NOP, dependencies). Votes of different ballots choose nothing together."""
+        """(ballot, is NOP, dependencies) -> the replicas that voted for it. Votes of different ballots never add up."""
         self.leading: Leading | None = None
-        """Set while this incarnation coordinates the instance."""
+        """The coordinator's state, if this replica proposed the instance and has not restarted since."""
         self.recovery: Recovery | None = None
-        """Set while this replica leads a ballot above 0 of the instance."""
+        """The state of the recovery, while this replica is recovering the instance."""
 
     @property
     def payload(self) -> Payload | None:
@@ -281,12 +298,12 @@ class Instance:
 
     @property
     def led(self) -> bool:
-        """True if this replica leads the instance at any ballot, and so retransmits until it is answered."""
+        """True if this replica coordinates or recovers the instance, and so resends its requests until answered."""
         return self.recovery is not None or (self.leading is not None and self.leading.has_ballot0)
 
     @property
     def idle(self) -> bool:
-        """True if the instance is undecided and this replica does not lead it."""
+        """True if the instance is undecided, and this replica is neither coordinating nor recovering it."""
         return self.phase is not Phase.COM and not self.led
 
     def copy(self) -> Instance:
@@ -301,7 +318,7 @@ class Instance:
         return clone
 
     def durable_state(self) -> tuple[object, ...]:
-        """Return the fields that the records of all kinds have, in their order."""
+        """Return the saved fields that instances of every kind have, in the order of the record."""
         return int(self.phase), self.bal, self.abal, self.nop, self.dep, self.init_dep, self.ack_dep
 
 
@@ -309,7 +326,7 @@ class Instance:
 # Key: one letter, then epoch u32, lane u16, slot u64, big-endian, so that a lane's slots are one range.
 #   i…  the instance: CBOR [version, phase, bal, abal, nop, dep, initDep, ackDep, kind, oq, 0, tried]
 #   c…  its batch, as received; written once
-# `garbage` and `reservation` have one more record each.
+# The modules `garbage` and `reservation` each save one more record.
 
 
 _KEY: Final = struct.Struct(">cIHQ")
@@ -335,7 +352,7 @@ def encode_record(instance: Instance) -> bytes:
 def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
     """Return the instance of a record, without its batch.
 
-    Raises StorageError for a record of another version or shape. A misread one could take back a promise or a vote.
+    Raises StorageError for a record of another version or shape, since misreading it could undo a promise or a vote.
     """
     fields = cbor2.loads(value)
     if fields[0] != RECORD_VERSION or len(fields) != 12 or fields[8] > UNANIMOUS:

@@ -2,17 +2,19 @@
 
 Say that A proposes x and dies. It may have decided x and replied to its client, so D cannot simply drop x:
 
-1. D takes a new ballot, and a majority promises to vote at no lower one. Q is the set of replicas whose answers D
-   reads.
-2. If one of them knows the decision or has voted, D repeats that. Otherwise x may still have been decided on the fast
-   path, which has no votes. If enough of Q had agreed with A, A's proposal is the *candidate*. If not, D proposes a
-   NOP, which drops x (R0 … R3).
-3. All of Q *validate* the candidate (R4). They report its *competitors*: conflicting instances with no dependency on it
-   in either direction. `verdict` keeps x, drops it, or waits until those are decided (V1 … V4, W1 … W6).
+1. D takes a new ballot, and a majority promises not to vote at any lower ballot. Q is the set of replicas whose answers
+   D reads.
+2. If a replica in Q knows the decision or has voted, D repeats that value. Otherwise x may still have been decided on
+   the fast path, which has no votes. If enough of Q had agreed with A, A's proposal is the *candidate*. If not, D
+   proposes a NOP, which drops x (R0 … R3).
+3. All of Q *validate* the candidate (R4). They report its *competitors*: conflicting instances that neither depend on x
+   nor are among its dependencies. `verdict` then keeps x, drops it, or waits until the competitors are decided (V1 …
+   V4, W1 … W6).
 4. D proposes the result in an ordinary round of votes.
 
-That is for an *immediate* instance, as in classic EPaxos. A *unanimous* one is decided by equal acknowledgements of one
-fixed majority, the *quorum members*, and its candidate is their acknowledgement. A *slow quorum* is any majority.
+These steps are for an *immediate* instance, as in classic EPaxos. A *unanimous* instance is decided by equal
+acknowledgements from one fixed majority, the *quorum members*, and its candidate is their acknowledgement. A *slow
+quorum* is any majority.
 
 A restarted replica also recovers its own undecided instances. It never acts for ballot 0 again, since it does not know
 what it has proposed there (S18).
@@ -49,15 +51,21 @@ from epaxos.protocols.save_times import SAVE_MAX_US
 from epaxos.storage.damage import SpoiledRecord
 
 BACK_OFF_MAX: Final = 10
-"""The most doublings of the time between two attempts."""
+"""How often the pause between two attempts to recover an instance may double."""
 ROUNDS_MAX: Final = 4
-"""The most doublings that other replicas' ballots cause. A replica in a crash loop takes a new ballot at each start."""
+"""How often that back-off may double because of other replicas' ballots, and not this replica's own attempts.
+
+Without this limit, a replica in a crash loop would delay recoveries, since it takes a new ballot at each start.
+"""
 RECOVERY_SAVES: Final = 6
-"""The saves in a row that a recovery needs: in each of its three rounds, one at the recoverer and one at a peer."""
+"""How many sequential saves a recovery needs: one at the recoverer and one at a peer, in each of three rounds."""
 CONGESTED_US: Final = 10_000_000
-"""For how long the links count as congested after a quorum was late, unless another one is punctual before."""
+"""How long all links count as congested after a quorum answered Recover late. A punctual quorum ends that early."""
 QUEUED_WAIT_US: Final = 1_000_000
-"""The longest wait for echoes while no quorum is late. The queue may be on a link that the recovery does not need."""
+"""The longest time that a recovery is postponed because pings show a queue on a link.
+
+The wait is limited because the recovery may not need that link.
+"""
 
 _Rest = ParamSpec("_Rest")
 
@@ -65,7 +73,7 @@ _Rest = ParamSpec("_Rest")
 def _or_abstain(
     step: Callable[Concatenate[Recoverer, Instance, _Rest], None],
 ) -> Callable[Concatenate[Recoverer, Instance, _Rest], None]:
-    """Wrap a step that reads competitors from the disk. If one is damaged, the recovery is left to other replicas."""
+    """Wrap a recovery step that reads records from disk. If a record is damaged, leave the recovery to the peers."""
 
     @wraps(step)
     def guarded(self: Recoverer, instance: Instance, /, *args: _Rest.args, **kwargs: _Rest.kwargs) -> None:
@@ -85,20 +93,21 @@ class Recoverer:
         self.started = 0
         """The number of recoveries that this object has started, for the status."""
         self.nops = 0
-        """The number of those that proposed a NOP, for the status."""
+        """The number of recoveries that proposed a NOP, for the status."""
         self.active: dict[InstanceId, None] = {}
         """Ids that this replica recovers, oldest first. Some may have ended since the last tick."""
         self.competing: dict[InstanceId, None] = {}
-        """Ids in `active` that wait for competitors, as of the last tick."""
+        """The ids in `active` whose recovery waits for conflicting instances to be decided, as of the last tick."""
         self._waiters: dict[InstanceId, dict[InstanceId, None]] = {}
-        """For each undecided competitor, the ids whose recoveries have waited for it."""
+        """Undecided conflicting instance -> the ids whose recoveries have waited for its decision."""
         self.outbid: dict[InstanceId, Ballot] = {}
-        """For each id, the highest ballot in a Nack, if it was above the promised one. The next attempt exceeds it."""
+        """For each id, the highest ballot that a peer reported in a Nack. The next attempt uses a higher ballot."""
         self.attempts: dict[InstanceId, int] = {}
         """For each undecided id, the number of recoveries that this replica has started. It sets the back-off."""
         self._congested_until_us = 0
         self._postponed: dict[InstanceId, tuple[Ballot, bool, int]] = {}
-        """The recoveries that wait for echoes, each with the promised ballot, `early`, and since when it waits (R6)."""
+        """The recoveries that wait for congested links to drain (R6): id -> (promised ballot, `early`, start of the
+        wait)."""
 
     def copy(self, state: State) -> Recoverer:
         """Return an independent copy that works on `state`."""
@@ -113,15 +122,15 @@ class Recoverer:
     # -- congestion
 
     def _admitted(self, instances: list[Instance], early: bool) -> list[Instance]:
-        """Return the instances whose recovery may begin now. On full links, each awaits an echo (R6).
+        """Return the instances whose recovery may begin now, and postpone the rest until congested links drain (R6).
 
-        A recovery waits in the same queues as the messages that it is to replace, and adds the batch to each of them.
-        So it waits for the *echo* of each peer behind such a queue: the answer to a probe, which shows that all earlier
-        messages have got through. Most instances are decided by then. A peer that has stopped sending is not awaited,
-        since a dead or hung one never echoes.
+        A recovery's messages would wait in the same queues as the messages that they are meant to replace, and would
+        add the batch to each queue. So the recovery waits for an *echo* from each congested peer: the answer to a
+        probe, which shows that all earlier messages have arrived. Most instances are decided by then. A peer that has
+        stopped sending is not awaited, since a dead or hung peer never echoes.
 
-        A queue that pings show counts for `QUEUED_WAIT_US` at most. While a quorum answers Recover late, the recoveries
-        themselves are stuck in queues, so every link counts as full, and the wait has no such limit.
+        If only pings show the queue, the wait lasts at most `QUEUED_WAIT_US`. While a quorum answers Recover late, the
+        recoveries themselves are stuck in queues. Every link then counts as congested, and the wait has no such limit.
         """
         state, now_us = self.state, self.state.now.mono_us
         running = (each.recovery for each in map(state.live.get, self.active) if each and each.recovery)
@@ -143,26 +152,27 @@ class Recoverer:
         return admitted
 
     def _is_late(self, recovery: Recovery) -> bool:
-        """True if the nearest slow quorum should have answered Recover by now: after a round trip and two saves."""
+        """True if the nearest majority should have answered Recover by now: after a round trip and two saves."""
         state, peers = self.state, self.state.peers
         rtts_us = sorted(peers.rtt_us[p] or peers.round_trip_us for p in state.others if p not in peers.gone)
         due_us = max(rtts_us[: state.quorums.slow - 1], default=0) + state.retry_us
         return state.now.mono_us - recovery.since_us > due_us + 2 * state.disk.peer_us(state.now.mono_us)
 
     def _resume(self) -> None:
-        """Try the postponed recoveries again. One that another replica has begun is dropped, so as not to outbid it."""
+        """Try to start the postponed recoveries. Drop any that a peer has begun meanwhile, so as not to outbid it."""
         live, undecided = self.state.live, [id_ for id_ in self._postponed if id_ not in self.state.decided]
         self._postponed = {id_: self._postponed[id_] for id_ in undecided if live[id_].bal == self._postponed[id_][0]}
         for early in (False, True):
             self.start([live[id_] for id_, each in self._postponed.items() if each[1] == early], early=early)
 
-    # -- step 1
+    # -- step 1: take a ballot
 
     def start(self, instances: list[Instance], *, early: bool = False) -> None:
         """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
 
-        With `early`, a quorum member that has answered a unanimous instance validates at once, and saves a round trip
-        (K7). The cost is a Validate to every peer, which is useless if the answers of the quorum members differ.
+        With `early`, Validate is sent together with Recover if this replica has acknowledged a unanimous instance as a
+        quorum member. That saves a round trip (K7). It costs a Validate to every peer, which is wasted if the quorum
+        members' acknowledgements differ.
         """
         if not instances:
             return
@@ -189,9 +199,10 @@ class Recoverer:
 
     @_or_abstain
     def _validate_early(self, instance: Instance) -> None:
-        """Send Validate right behind Recover.
+        """Send Validate right after Recover, without waiting for the answers to Recover.
 
-        This quorum member is in Q, so only its own answer can be the candidate (K2).
+        The candidate is known in advance. This replica is a quorum member and takes part in its own recovery, so only
+        its own acknowledgement can be the candidate (K2).
         """
         recovery, batch, init_dep, answer = instance.recovery, instance.batch, instance.init_dep, instance.ack_dep
         assert recovery is not None and batch is not None and init_dep is not None and answer is not None
@@ -205,7 +216,9 @@ class Recoverer:
             kind=instance.kind,
             oq=instance.oq,
         )
-        validate(self.state, instance, request)  # `tried` shares the ballot's sync; the own answer is taken with Q
+        # Save this replica's validation now, in the same sync as the ballot. Its result is computed again once the
+        # answers to Recover are in.
+        validate(self.state, instance, request)
         self.state.send(self.state.others, request)
 
     def own_promise_durable(self, instance: Instance, ballot: Ballot) -> None:
@@ -213,13 +226,14 @@ class Recoverer:
         if instance.recovery is not None and instance.recovery.ballot == ballot:
             self._reply(instance, self.state.me, evidence(self.state, instance))
 
-    # -- step 2
+    # -- step 2: read the answers
 
     def on_recover_ok(self, peer: ReplicaId, message: RecoverOK) -> None:
-        """Read an answer to Recover at the current ballot. A late one may end a wait (W4).
+        """Count an answer to Recover if it is for the current ballot. A late answer may end a wait (W4).
 
-        Say that B answers ballot 4 with "no vote", and then votes for x at ballot 5, where x is decided. If the
-        recovery at ballot 9 counted that old answer, it would miss the vote, and could replace x with a NOP (S29).
+        Answers to older ballots are ignored. Say that B answers ballot 4 with "no vote", and then votes for x at ballot
+        5, where x is decided. If the recovery at ballot 9 counted that old answer, it would miss the vote, and could
+        replace x with a NOP (S29).
         """
         instance = self.state.live.get(message.id)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == message.ballot:
@@ -240,10 +254,13 @@ class Recoverer:
             self._judge(instance)
 
     def _read_evidence(self, instance: Instance) -> None:
-        """Once a slow quorum with this replica has answered: propose, wait for more, or test the candidate.
+        """Act on the answers to Recover, once a majority that includes this replica has answered.
 
-        Fewer answers could all come from outside the quorum of a decision, and would hide it. The own answer counts
-        only once the ballot is on disk. Otherwise a restart could use the ballot again, for another value.
+        The recovery then proposes a value, waits for more answers, or validates the candidate.
+
+        Fewer answers could all come from outside the quorum of a decision, and would hide that decision. This replica's
+        answer counts only once the ballot is on disk. Otherwise a restart could use the ballot again, for another
+        value.
         """
         state = self.state
         recovery = instance.recovery
@@ -261,7 +278,7 @@ class Recoverer:
             self._propose(instance, *found)
 
     def _extend_deadline(self, instance: Instance) -> None:
-        """Wait for more answers than a slow quorum, for a quarter of the time that the quorum took.
+        """Wait for answers beyond the majority, for a quarter of the time that the majority took.
 
         A further answer may hold a vote or rule the candidate out, which spares the validation and any wait for
         competitors. The wait is short, since the silent replica may be dead although its link is still up.
@@ -275,7 +292,7 @@ class Recoverer:
             self.state.effects.append(SetTimer(timer=timer, at_us=recovery.evidence_until_us))
 
     def evidence_timed_out(self, id_: InstanceId, ballot: Ballot) -> None:
-        """Stop waiting for more than a slow quorum of answers."""
+        """Stop waiting for answers to Recover beyond the majority, and go on with the answers that have arrived."""
         instance = self.state.live.get(id_)
         if instance is not None and instance.recovery is not None and instance.recovery.ballot == ballot:
             instance.recovery.is_extended = False
@@ -284,10 +301,11 @@ class Recoverer:
 
     @_or_abstain
     def _test_candidate(self, instance: Instance) -> None:
-        """Ask all of Q to validate the candidate (R4), or propose a NOP if there is none (R3).
+        """Ask every replica that answered Recover to validate the candidate (R4). Without one, propose a NOP (R3).
 
-        Without a candidate too few of Q agree for any fast decision, so no client was answered. The request repeats how
-        the coordinator submitted the instance. Validators register it so, and other recoveries judge it by that.
+        If there is no candidate, too few replicas agreed for a fast decision, so no client has had a reply. The request
+        repeats the kind and quorum with which the coordinator submitted the instance. Validators register the instance
+        with those values, and other recoveries rely on them.
         """
         state = self.state
         recovery = instance.recovery
@@ -312,14 +330,14 @@ class Recoverer:
         recovery.validated = {peer: one for peer, one in recovery.validated.items() if peer in recovery.quorum}
         recovery.validated[state.me] = validate(state, instance, recovery.candidate)
         state.due.append((instance.write_seq, instance.id, Own.VALIDATION, recovery.ballot))
-        if recovery.is_early:  # that Validate may be lost, or all of Q may have answered it already
+        if recovery.is_early:  # Validate was sent with Recover: it may be lost, or fully answered by now
             self._ask_to_validate(instance, state.others)
             self._weigh(instance)
         else:
             state.send(self._validators(recovery, state.others), recovery.candidate)
             state.echoes.sent(instance.id)
 
-    # -- step 3
+    # -- step 3: validate the candidate
 
     def _ask_to_validate(self, instance: Instance, peers: tuple[ReplicaId, ...]) -> None:
         recovery = instance.recovery
@@ -333,14 +351,16 @@ class Recoverer:
         return tuple(p for p in peers if p in recovery.quorum and p not in recovery.validated)
 
     def own_validation_durable(self, instance: Instance, ballot: Ballot) -> None:
-        """Go on if the other answers are in: this replica's own registration is on disk."""
+        """Continue the recovery, now that this replica's own validation is on disk, if all other answers are in."""
         if instance.recovery is not None and instance.recovery.ballot == ballot:
             self._weigh(instance)
 
     def on_validate_ok(self, peer: ReplicaId, message: ValidateOK) -> None:
-        """Read an answer to Validate. Only replicas in Q count. An early one may come before Q is known.
+        """Count an answer to Validate from a replica in the recovery's quorum.
 
-        An answer to another ballot may be about another candidate, and then names the wrong competitors.
+        If Validate was sent together with Recover, an answer may arrive before that quorum is known, and is kept.
+
+        An answer to another ballot is ignored: it may be about another candidate, and so name the wrong competitors.
         """
         instance = self.state.live.get(message.id)
         if instance is None or instance.recovery is None or instance.recovery.ballot != message.ballot:
@@ -351,12 +371,12 @@ class Recoverer:
 
     @_or_abstain
     def _weigh(self, instance: Instance) -> None:
-        """Once all of Q has validated durably, collect the competitors. Then propose, or wait for them.
+        """Once the whole quorum has validated durably, collect the competitors. Then propose, or wait for them.
 
-        The verdicts count on the same replicas that gave the evidence, so no other can stand in for a silent one. Each
-        must have the candidate in its conflict index on disk. Say that B and C report no competitor of x, and forget x
-        in a power cut. A conflicting y is then decided with their answers, without x, while this recovery decides x
-        without y. Replicas would run the two in different orders.
+        The verdict must rest on the same replicas that answered Recover, so no other replica can stand in for a silent
+        member. Each member must have the candidate in its conflict index on disk. Say that B and C report no competitor
+        of x, and forget x in a power cut. A conflicting y is then decided with their answers, without x, while this
+        recovery decides x without y. Replicas would run the two in different orders.
         """
         state = self.state
         recovery = instance.recovery
@@ -370,7 +390,9 @@ class Recoverer:
             recovery.scheduled |= {id_ for id_, standing in answer.invalid if standing == SCHEDULED}
             recovery.is_partial |= isinstance(answer, ValidatePart)
         if any(state.is_compacted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
-            self.start([instance])  # nothing here says what became of the competitor, so either verdict could be wrong
+            # Start over: a competitor's record is compacted here, so its outcome is unknown, and either verdict could
+            # be wrong.
+            self.start([instance])
             return
         recovery.enter(Stage.COMPETITORS, state.now.mono_us)
         if self._judge(instance):
@@ -385,7 +407,7 @@ class Recoverer:
         self._send_waiting(instance)
 
     def _send_commits(self, recovery: Recovery) -> None:
-        """Send each replica with a partial list of competitors the decisions that it lacks (W6).
+        """Send the decisions of reported competitors to each replica whose list of competitors was partial (W6).
 
         A list is *partial* if its sender has more competitors than a message holds. Without these decisions it would
         name the same ids at the next attempt, and the recovery would never hear of the others.
@@ -408,19 +430,23 @@ class Recoverer:
         return found is not None
 
     def _send_waiting(self, instance: Instance) -> None:
-        """Send Waiting to all, so that the recoveries of competitors can use this one's evidence (V4, W3).
+        """Broadcast this recovery's evidence in a Waiting message, so that competitors' recoveries can end (V4, W3).
 
         Waiting says that k replicas have agreed with x without knowing its competitor y. So they cannot have agreed
-        with y as well, and if they are many, y was not decided fast, and its recovery drops it. The receiver adds the
-        coordinator of x to k by itself, so k must not count that one (F4). If it were counted twice, a y that was
-        decided could be dropped.
+        with y as well. If they are many, y was not decided fast, and its recovery drops it. The receiver adds the
+        coordinator of x to k by itself, so k must not include the coordinator (F4). If it were counted twice, a y that
+        was decided could be dropped.
         """
         recovery = instance.recovery
         assert recovery is not None
         assert recovery.candidate is not None
-        if recovery.candidate.kind != IMMEDIATE:  # K4: W3 counts the coordinator, which may not have registered it
+        # Send nothing for a scheduled instance (K4). The receiver would count its coordinator as agreeing (W3), but
+        # that coordinator may not have registered the instance.
+        if recovery.candidate.kind != IMMEDIATE:
             return
-        others = recovery.k - (instance.id.lane in recovery.quorum)  # F4: a coordinator in Q has agreed, or F3 applied
+        # Leave the coordinator out of k (F4). If it is in the quorum it has agreed, or the recovery would have proposed
+        # a NOP already (F3).
+        others = recovery.k - (instance.id.lane in recovery.quorum)
         message = Waiting(id=instance.id, k=others, dep=recovery.candidate.dep)
         on_waiting(self.state, message)
         self.state.send(self.state.others, message)
@@ -439,9 +465,10 @@ class Recoverer:
 
     @_or_abstain
     def _on_competitor(self, instance: Instance, other: InstanceId) -> None:
-        """Continue the recovery of `instance` if its competitor `other` has yielded or rules the candidate out.
+        """Continue the recovery of `instance` if its competitor `other` has yielded, or now rules the candidate out.
 
-        A competitor *yields* if it is decided as a NOP, or with a dependency on the candidate. Both can then stand.
+        A competitor *yields* if it is decided as a NOP, or with a dependency on the candidate. It is then safe to
+        decide the candidate too.
         """
         recovery = instance.recovery
         assert recovery is not None
@@ -451,8 +478,10 @@ class Recoverer:
             del recovery.against[other]
             if recovery.against:
                 return
-            if recovery.is_partial:  # an unnamed competitor may be decided without the candidate: ask again (W6)
-                self.attempts[instance.id] -= 1  # this is progress, so the back-off does not grow
+            # The reported competitors are settled, but an unreported competitor may have been decided without the
+            # candidate. So validate again (W6).
+            if recovery.is_partial:
+                self.attempts[instance.id] -= 1  # this attempt made progress, so it must not lengthen the back-off
                 self.start([instance])
                 return
         elif not verdict.beats(self.state, instance.id, other):
@@ -466,7 +495,7 @@ class Recoverer:
         return instance if recovery is not None and recovery.stage is Stage.COMPETITORS else None
 
     def waits(self, id_: InstanceId) -> bool:
-        """True if this replica leads a recovery of `id_` that may have to start over (W5)."""
+        """True if this replica's recovery of `id_` is in a stage that can block, and so may have to start over (W5)."""
         instance = self.state.live.get(id_)
         recovery = None if instance is None else instance.recovery
         return recovery is not None and recovery.needs_all_of_q
@@ -482,7 +511,7 @@ class Recoverer:
                 needed += instance.recovery.against
         return needed
 
-    # -- step 4
+    # -- step 4: propose
 
     def _propose(self, instance: Instance, payload: Payload, dep: Vector) -> None:
         """Enter the last stage, and send Accept for this value at the ballot of the recovery.
@@ -501,7 +530,7 @@ class Recoverer:
         vote.propose(self.state, instance, recovery.ballot, payload, dep, with_batch)
 
     def _with_batch(self, instance: Instance, recovery: Recovery) -> tuple[ReplicaId, ...]:
-        """Return the peers that have the batch, or get it from this replica's PreAccept or Validate (R5)."""
+        """Return the peers that have the batch, or will get it from this replica's PreAccept or Validate (R5)."""
         if recovery.is_early or (instance.leading is not None and not instance.leading.skipped):
             return self.state.others
         known = {peer for peer, reply in recovery.replies.items() if reply.payload is not None}
@@ -520,11 +549,12 @@ class Recoverer:
             instance.leading.has_ballot0 = False
 
     def retransmit(self) -> None:
-        """Send unanswered messages again, after a round trip and then ever more rarely.
+        """Resend unanswered messages: first after a round trip, then at growing intervals.
 
-        A wait for all of Q or for competitors that lasts too long starts over with a new ballot, because a replica in Q
-        may have crashed (W5, S7). Until then Waiting is repeated: if it was lost, two recoveries may await each other.
-        Recover is not repeated for a lane whose missed decisions are arriving from a peer (`is_supplied`).
+        A recovery that waits too long for validations or competitors starts over with a new ballot, because a replica
+        in its quorum may have crashed (W5, S7). Until then it repeats Waiting: if that message was lost, two recoveries
+        may be waiting for each other. Recover is not repeated for a lane whose missed decisions are arriving from a
+        peer (`is_supplied`).
         """
         if self._postponed:
             self._resume()
@@ -540,7 +570,7 @@ class Recoverer:
             if instance is None or recovery is None:
                 del self.active[id_]
             elif recovery.stage is Stage.EVIDENCE and state.is_supplied(id_.lane):
-                continue  # a peer that has the decision answers each copy of Recover with the whole batch
+                continue  # do not resend Recover: a peer that has the decision answers each copy with the batch
             elif recovery.needs_all_of_q and now_us - recovery.since_us >= timeout_us + self.back_off_us(id_):
                 stale.append(instance)
             elif recovery.stage is Stage.COMPETITORS:
@@ -553,7 +583,8 @@ class Recoverer:
     def ask_again(self, peer: ReplicaId) -> None:
         """Resend at once the requests that `peer` has not answered.
 
-        Messages to a replica that returns are lost until it can be reached, and the next timeout may be long by then.
+        This is called when a peer reconnects. Messages sent to it while it was unreachable are lost, and the next
+        regular resend may be far off by then.
         """
         again: dict[tuple[ReplicaId, ...], list[Instance]] = {}
         for id_ in self.active:
@@ -611,7 +642,9 @@ class Recoverer:
             again.setdefault(silent, []).append(instance)
 
     def back_off_us(self, id_: InstanceId) -> int:
-        """Return the pause before the next attempt. It doubles with each own attempt and each round of ballots.
+        """Return the pause before the next attempt to recover `id_`.
+
+        It doubles with each attempt by this replica, or with each round of ballots that the replicas have used.
 
         Round trips may be longer than any that was measured. With a fixed pause recoverers would outbid each other for
         ever.
@@ -623,7 +656,8 @@ class Recoverer:
     def disk_wait_us(self) -> int:
         """Return how much longer to wait for any recovery because disks are slow. It is 0 if they are fast.
 
-        Pings do not pass a disk, so the round trips do not show this time. This replica's disk stands for all.
+        Pings do not touch the disk, so measured round trips omit this time. This replica's disk serves as the estimate
+        for all replicas.
         """
         state = self.state
         return max(0, RECOVERY_SAVES * min(state.disk.usual_us, SAVE_MAX_US) - state.peers.round_trip_us)
@@ -637,7 +671,10 @@ class Recoverer:
 
 
 def may_validate_early(instance: Instance) -> bool:
-    """True if this replica has answered a unanimous instance as a quorum member, and has not voted for it (K7)."""
+    """True if a recovery here may send Validate together with Recover (K7).
+
+    That requires a unanimous instance which this replica has acknowledged as a quorum member, and has not voted for.
+    """
     return instance.kind == UNANIMOUS and instance.phase is Phase.PRE
 
 
