@@ -1,52 +1,38 @@
 """The replicated data: batches of packed commands, and the relation that says which of them conflict.
 
-**A packed buffer** is the packed form of some commands, the same bytes from the socket to the state machine::
+**A packed buffer** holds some commands in binary form. The same bytes go from the socket to the state machine. All
+integers are little-endian::
 
-u32 n
-u32 body_len
-n x entry
-body (all integers little-endian) entry = u64 key hash
-u32 offset
-u16 key length
-u8 operation
-u8 flags
+    u32 n | u32 body length | n entries | body
 
-`offset` points into the body, where the entry's key is followed by its payload, which ends where the next entry begins
-(or the body ends); offsets are monotone. A command is one entry, or several when it has several keys: every entry after
-the first carries `CONT`. Operations belong to the state machine, except those from `SESSION_OPEN_OP` on, which are the
-engine's own (`sessions/stamps.py`).
+    entry: u64 key hash | u32 offset | u16 key length | u8 operation | u8 flags
 
-**A batch** is a header and one packed buffer, and is the payload of one instance::
+`offset` points into the body, where the entry's key is followed by its payload. The payload ends at the next entry's
+offset, or at the end of the body, so offsets never decrease. A command has one entry for each of its keys, and every
+entry after its first has the flag `CONT`. The state machine defines the operation codes below `SESSION_OPEN_OP`, and
+the engine defines the rest (`sessions/stamps.py`).
 
-u8 version = 1
-u8 flags = 0
-u16 origin
-u32 engine entries
-u64 incarnation
-u64 number
-run u8 version = 2
-u8 flags = 0
-u16 origin
-u32 engine entries
-u32 incarnation
-u48 number
-u48 time
-run u8 version = 3 or 6
-as version 2; the time may be 0
+**A batch** is the payload of one instance: a header, followed by one packed buffer. The header is::
 
-From 3 on, the version is the last cluster version that changed a result, as far as the replica that made the batch had
-come. It selects the results of commands, so a batch has the same effect at every replica and in every replay.
+    version 1:        u8 version | u8 flags = 0 | u16 origin | u32 engine entries | u64 incarnation | u64 number
+    version 2:        u8 version | u8 flags = 0 | u16 origin | u32 engine entries | u32 incarnation | u48 number
+                      | u48 time
+    versions 3 and 6: as version 2, but the time may be 0
 
-The origin fields name the batch for ever (`BatchNumber`). A reply finds its waiting client through them, whichever
-replica decided the batch. Engine entries are those with the engine's own operations: where there are some, the state
-machine is given what the session table lets through, without them.
+Some cluster versions changed the results of commands. From 3 on, the batch's version is the newest such cluster version
+that its replica was using. It selects how the commands behave, so a batch has the same effect at every replica and in
+every replay.
 
-The time is that of the replica which made the batch. A state machine sees no other clock, so the batch executes at one
-time everywhere. The two headers have one size, and compiled code finds the packed buffer behind both of them in the
-same place.
+Origin, incarnation and number identify the batch for ever (`BatchNumber`). A reply finds its waiting client through
+them, whichever replica decided the batch. *Engine entries* are entries with one of the engine's operations. The state
+machine never sees them: it gets only the commands that the session table lets through.
 
-**Conflict** is symmetric and a function of the two payloads alone: two commands conflict when they share a key hash, or
-one of them touches `WHOLE` the state, unless both only read. A collision of hashes is a false conflict: slower, never
+The time comes from the clock of the replica that made the batch. A state machine sees no other clock, so the batch
+executes with the same time everywhere. All headers have the same size, so compiled code finds the packed buffer at a
+fixed offset.
+
+**Conflict** is symmetric, and depends only on the two commands. They conflict if they share a key hash or either
+touches the `WHOLE` state, unless both only read. A hash collision is a false conflict, which costs time but is never
 wrong. `packing.py` holds the codec, in pure Python and compiled.
 """
 
@@ -62,21 +48,22 @@ from epaxos.ids import BatchNumber
 
 VERSION: Final = 1
 TIMED_VERSION: Final = 2
-"""The version of a batch with a time."""
+"""The first batch version whose header has a time."""
 LAST_VERSION: Final = 6
 """The last cluster version that changed the result of a command."""
 _VERSIONS: Final = (VERSION, TIMED_VERSION, 3, LAST_VERSION)
-"""The versions of batches. A release refuses those that it does not know, so the others are never written."""
+"""The batch versions that exist. A release refuses a version that it does not know, so no other is ever written."""
 _OF_CLUSTER: Final = tuple(max(v for v in _VERSIONS if v <= max(at, TIMED_VERSION)) for at in range(LAST_VERSION + 1))
-"""cluster version -> the version of its batches."""
+"""Indexed by cluster version: the version that new batches get."""
 TIME_MAX: Final = (1 << 48) - 1
-"""The last time that a batch can have. The first is 1."""
+"""The latest time that a batch header can hold, in milliseconds since 1970. The earliest is 1, since 0 means no
+time."""
 TIMED_SINCE: Final = 2
-"""The cluster version from which on batches have one."""
+"""The first cluster version in which batches have a time."""
 HEADER: Final = struct.Struct("<BBHIQQ")
 TIMED_HEADER: Final = struct.Struct("<BBHIIIHHI")
-"""As `HEADER`. A number of 48 bits is its lower 32 bits, then its upper 16; the time is its lower 16, then its upper
-32."""
+"""The batch header from version 2 on. `struct` has no 48-bit type, so the batch number is stored as its lower 32 bits
+and then its upper 16, and the time as its lower 16 bits and then its upper 32."""
 PACKED_HEADER: Final = struct.Struct("<II")
 ENTRY: Final = struct.Struct("<QIHBB")
 _ENTRY_BYTES: Final = ENTRY.size
@@ -102,8 +89,11 @@ SESSION_OPEN_OP: Final = 0xFD
 SESSION_OP: Final = 0xFE
 """The operation of the last entry of a command with a session. A state machine never sees it."""
 REVOKE_OP: Final = 0xFE
-"""The operation of the command that revokes a leaseholder. It is alone in its batch, and no state machine sees it. All
-lower codes belong to state machines, so it shares its code with `SESSION_OP`, which never begins a command."""
+"""The operation of the command that revokes a read lease. It is alone in its batch, and no state machine sees it.
+
+All lower codes are taken, so it shares its code with `SESSION_OP`. That is unambiguous, since `SESSION_OP` is never the
+first entry of a command.
+"""
 BARRIER_OP: Final = 0xFF
 """The operation of a Barrier, which is ordered against everything. Its payload, if any, is for the session table. A
 state machine never sees it."""
@@ -111,7 +101,7 @@ state machine never sees it."""
 MAX_KEY_BYTES: Final = 0xFFFF
 MAX_ENTRIES: Final = 1 << 16
 MAX_PACKED_BYTES: Final = 1 << 26
-"""The limits of the format. `Config.limits` has the smaller limits in force."""
+"""These three are the limits of the binary format. `Config.limits` has the smaller limits that a cluster enforces."""
 
 
 @quick
@@ -125,11 +115,11 @@ class Entry(NamedTuple):
 
 
 Command = tuple[Entry, ...]
-"""One command, unpacked: at least one entry. Its operation is that of the first."""
+"""One command, unpacked: at least one entry. The first entry's operation is the command's operation."""
 
 
 def writing(command: Command) -> Command:
-    """Return the command with each key that it reads as one that it writes. What touches the whole state stays."""
+    """Return the command with every key marked as written instead of read. Whole-state entries are unchanged."""
     if len(command) == 1 and not command[0].flags & READ:
         return command
     return tuple(
@@ -139,50 +129,52 @@ def writing(command: Command) -> Command:
 
 
 def whole(command: Command) -> Command:
-    """Return the command with the whole state as its footprint. Its first payload must say what its keys are."""
+    """Return the command as a single entry that writes the whole state.
+
+    The keys are dropped, so the first entry's payload must itself say what they are.
+    """
     op, flags, _, payload = command[0]
     return (Entry(op, flags & ~READ | WHOLE, b"", payload),)
 
 
 def count_entries(packed: bytes) -> int:
-    """Return the number of entries of a sound packed buffer."""
+    """Return the number of entries in a valid packed buffer."""
     entries: int = PACKED_HEADER.unpack_from(packed)[0]
     return entries
 
 
 def operations(packed: bytes) -> bytes:
-    """Return the operation of each entry of a sound packed buffer."""
+    """Return the operation code of each entry in a valid packed buffer."""
     return packed[_FIRST_OP : _FIRST_OP + PACKED_HEADER.unpack_from(packed)[0] * _ENTRY_BYTES : _ENTRY_BYTES]
 
 
 def first_operation(packed: bytes) -> int:
-    """Return the operation of the first entry of a sound packed buffer."""
+    """Return the operation code of the first entry in a valid packed buffer."""
     return packed[_FIRST_OP]
 
 
 def is_barrier(packed: bytes, at: int = 0) -> bool:
-    """True if the sound packed buffer at that offset is a Barrier. The byte before its only entry's flags is the
-    operation."""
+    """True if the valid packed buffer at offset `at` is a Barrier, a command that is ordered against all others."""
     return packed[at + _FIRST_OP] == BARRIER_OP
 
 
 def is_revocation(packed: bytes, at: int = 0) -> bool:
-    """True if the sound packed buffer at that offset revokes a leaseholder."""
+    """True if the valid packed buffer at offset `at` is the command that revokes a read lease."""
     return packed[at + _FIRST_OP] == REVOKE_OP
 
 
 def stands_alone(packed: bytes) -> bool:
-    """True if the sound packed buffer needs a batch of its own: it is a Barrier or a revocation."""
+    """True if the valid packed buffer needs a batch of its own: it is a Barrier, or revokes a read lease."""
     return packed[_FIRST_OP] >= REVOKE_OP
 
 
 def has_one_key(packed: bytes) -> bool:
-    """True if the sound packed buffer has a single entry, which does not touch the whole state."""
+    """True if the valid packed buffer has a single entry, which does not touch the whole state."""
     return packed[0] == 1 and not packed[1] and not packed[_FIRST_OP + 1] & WHOLE
 
 
 def is_opening(packed: bytes) -> bool:
-    """True if the sound packed buffer begins with the opening of a session."""
+    """True if the valid packed buffer begins with a command that opens a session."""
     return first_operation(packed) == SESSION_OPEN_OP
 
 
@@ -196,10 +188,10 @@ class Batch:
     engine_entries: int
     """The number of entries with one of the engine's own operations."""
     time_ms: int
-    """The time at which the batch executes everywhere, in milliseconds since 1970. 0: it has none."""
+    """The time that the state machine sees while it executes the batch, in milliseconds since 1970, or 0 if unset."""
 
     def __init__(self, data: bytes) -> None:
-        """Parse the header of `data`. `packing.check_batch` checks the packed buffer behind it on receipt."""
+        """Parse the header of `data`. The packed buffer after it is validated on receipt, by `packing.check_batch`."""
         if len(data) < _HEADERS_BYTES:
             raise ProtocolError(f"batch of {len(data)} bytes is shorter than its header")
         if data[0] >= TIMED_VERSION:
@@ -220,7 +212,7 @@ class Batch:
     def of(
         cls, name: BatchNumber, packed: bytes, engine_entries: int = 0, time_ms: int = 0, version: int = VERSION
     ) -> Batch:
-        """Return the batch with this name and run. `engine_entries` is `packing.count_engine_entries(packed)`.
+        """Build a batch from its name and packed commands. `engine_entries` is `packing.count_engine_entries(packed)`.
 
         `version` is the cluster version.
         """
@@ -248,7 +240,7 @@ class Batch:
 
     @property
     def barrier_payload(self) -> bytes:
-        """The content of a Barrier for the session table."""
+        """The payload of a Barrier batch, which is meant for the session table."""
         return self.data[HEADER.size + PACKED_HEADER.size + ENTRY.size :]
 
     def __eq__(self, other: object) -> bool:
@@ -286,7 +278,7 @@ Payload = Batch | Nop
 
 
 class Footprint(NamedTuple):
-    """The keys that a packed buffer touches, unpacked. The packed walks are tested against this definition."""
+    """The key hashes that a packed buffer reads and writes. Tests check the fast conflict detection against this."""
 
     reads: frozenset[int]
     writes: frozenset[int]

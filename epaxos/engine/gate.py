@@ -1,13 +1,14 @@
 """The durability gate, which holds effects back until their records are on disk, and the protocol's timers.
 
-The protocol numbers its `Save` effects with rising write sequence numbers, called `write_seq` (`SaveSeq`). A `Send` or
-`Decide` depends on one of them: by default that of the newest urgent save before it. It never leaves before that save
-is durable, so a crash cannot take back a vote that a peer has seen. Say that B votes for A's write, and A counts that
-vote and replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and
-the write would be lost. Held effects leave in the order in which they were held.
+The protocol gives each `Save` effect an increasing sequence number, its `write_seq` (`SaveSeq`). A `Send` or `Decide`
+depends on one save: by default the newest urgent save before it. The effect never leaves before that save is durable,
+so a crash cannot take back a vote that a peer has seen. Say that B votes for A's write, and A counts that vote and
+replies to its client. If B lost the vote in a power cut and A died, B and C could decide another value, and the write
+would be lost. Held effects leave in the order in which they were held.
 
-An *urgent* save is written at the end of its turn. A *lazy* one, whose loss is harmless, waits up to `lazy_us` to share
-the sync of another: a sync of its own would delay urgent ones. The *applied log* records what has executed here.
+An *urgent* save is written at the end of its turn. A *lazy* save, whose loss is harmless, waits up to `lazy_us` to
+share a sync with an urgent save: a sync of its own would delay the urgent saves. The *applied log* records what has
+executed here.
 
 `ProtocolRunner` passes the effects in, and `Engine._write` flushes the records as one write batch. The gate numbers the
 write batches itself (`BatchSeq`), since they also carry the engine's records and outlast an epoch. It maps each
@@ -42,30 +43,31 @@ class Gate:
         self._write_seq = SaveSeq(0)
         """The sequence number of the protocol's newest save."""
         self._newest_urgent = SaveSeq(0)
-        """The sequence number of its newest urgent save."""
+        """The sequence number of the protocol's newest urgent save."""
         self._written = SaveSeq(0)
         """The highest sequence number that was handed to the driver in a write batch."""
         self._durable = SaveSeq(0)
         """The highest sequence number that the disk has acknowledged. It never exceeds `_written`."""
         self._held: deque[tuple[int, Send | Decide]] = deque()
-        """The held effects, oldest first, each after the sequence number that it waits for."""
+        """The held effects, oldest first, as pairs of the awaited save's sequence number and the effect."""
         self._batch_seq = BatchSeq(0)
         """The number of the last write batch."""
         self._batches: deque[tuple[BatchSeq, SaveSeq, int]] = deque()
-        """For each unacknowledged write batch: its number, its newest sequence number, and its applied log cursor."""
+        """For each write batch that is not yet durable: its number, its newest save, and the end of the applied log."""
         self.delivered = 0
-        """The cursor up to which the applied log is durable. No durable entry has a higher one."""
+        """The cursor up to which the log of executed commands is durable. No durable entry has a higher cursor."""
         self.piggybacked: list[Send] = []
-        """The messages that need not wait for the disk any more, and wait to leave with another message."""
+        """The messages whose records are durable, and that now wait only to travel with another message."""
         self.leave_us = NEVER
         """The time at which the piggybacked messages leave on their own. NEVER if there are none."""
 
     def enter(self, prefix: bytes) -> None:
-        """Begin to serve a new protocol, whose keys get this prefix, and drop the effects of the last one.
+        """Switch to a new epoch's protocol, whose record keys get `prefix`. Drop the previous protocol's held effects.
 
-        Sequence numbers start over. Say that the last protocol's save 900 becomes durable just after the new one has
-        made its save 1. If that counted, the vote that waits for save 1 would leave before it is on disk. Instance ids
-        start over too, so without the prefix the new protocol would overwrite decisions that a restart still replays.
+        Sequence numbers start over. Say that the old protocol's save 900 becomes durable just after the new protocol
+        has made its save 1. If that counted, the vote that waits for save 1 would leave before it is on disk. Instance
+        ids start over too, so without the prefix the new protocol would overwrite decisions that a restart still
+        replays.
         """
         self._prefix = prefix
         self._write_seq = self._newest_urgent = self._written = self._durable = SaveSeq(0)
@@ -78,8 +80,10 @@ class Gate:
         self._urgent = True
 
     def save(self, effect: Save) -> None:
-        """Add the records of a `Save` to the next write batch. The last put or drop of a key counts."""
-        if effect.write_seq < self._write_seq:  # an earlier sync would release the messages that wait for this save
+        """Add the records of a `Save` to the next write batch. If a key is put or dropped twice, the last change
+        wins."""
+        # Refuse a falling number: the sync of an earlier save would release the messages that wait for this save.
+        if effect.write_seq < self._write_seq:
             raise broken(
                 f"save {effect.write_seq} of the protocol follows save {self._write_seq} ({Duty.DECLARATIONS})"
             )
@@ -98,7 +102,8 @@ class Gate:
         after = self._newest_urgent if effect.after == NEWEST else effect.after
         if after <= self._durable:
             return True
-        self._urgent = self._urgent or after > self._written  # a lazy save would delay the effect by `lazy_us`
+        # Write the awaited save now, even if it is lazy, or the effect would be delayed by `lazy_us`.
+        self._urgent = self._urgent or after > self._written
         self._held.append((after, effect))
         return False
 
@@ -110,7 +115,8 @@ class Gate:
     def wait(self, effect: Send, now_us: int) -> None:
         """Hold a piggybacked message until another message leaves, at most for `limits.patience_us`.
 
-        Peers seldom wait for such a message, as for the news of a commit. Sent alone, it would wake them once more.
+        Peers seldom wait for such a message, which may announce a commit, for example. Sent alone, it would cost each
+        peer an extra wake-up.
         """
         self.piggybacked.append(effect)
         self.leave_us = min(self.leave_us, now_us + self._linger_us)
@@ -139,9 +145,9 @@ class Gate:
         return write_seq
 
     def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
-        """Return the records as one write batch, or None while all are lazy and `wake_us` has not come.
+        """Return the pending records as one write batch. Return None if all are lazy and may still wait.
 
-        `cursor` is the end of the applied log with these records. With `at_once` no record is lazy.
+        `cursor` is the end of the applied log, including these records. With `at_once`, lazy records do not wait.
         """
         if not (self._urgent or at_once):
             if self.wake_us == NEVER:
@@ -163,7 +169,7 @@ class Gate:
 
 
 class Timers:
-    """The protocol's named timers. They fire in the order of their due times, and at equal times in that of `set`.
+    """The protocol's named timers. They fire in the order of their due times, and ties in the order of being set.
 
     So a simulated run repeats exactly, and the names of timers need not be comparable.
     """
