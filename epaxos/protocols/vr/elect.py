@@ -18,7 +18,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from epaxos.ids import ReplicaId, ballot_owner, next_ballot
-from epaxos.protocols.interface import NOTHING
+from epaxos.protocols.interface import NEWEST, NOTHING
 from epaxos.protocols.leader.ballots import BallotElection
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.leader.flow import page
@@ -225,10 +225,14 @@ class Elect(BallotElection):
             super().start()
 
     def on_recovery(self, peer: ReplicaId, message: Recovery) -> None:
-        """Tell a restarted replica the view."""
+        """Tell a restarted replica the view, once that is durable. A primary's view was durable before it started.
+
+        Say that A leads view 1, and B begins view 2 on a disk that hangs. No other replica hears of view 2, so it never
+        gets a primary. If B named it to the restarted C, then C would wait for that primary, and never follow A.
+        """
         state = self.state
-        # Only a primary's view is followed, and that was on disk before it started.
-        state.send((peer,), RecoveryResponse(view=state.term, nonce=message.nonce, primary=state.is_leader), NOTHING)
+        response = RecoveryResponse(view=state.term, nonce=message.nonce, primary=state.is_leader)
+        state.send((peer,), response, NOTHING if state.is_leader else NEWEST)
 
     def on_recovery_response(self, peer: ReplicaId, message: RecoveryResponse) -> None:
         """Follow the primary of the latest view that a majority knows. A state transfer brings the log.
