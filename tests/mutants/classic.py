@@ -105,6 +105,30 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         ),
     ),
     (
+        "vr/a-hung-disk-hides-its-view",
+        of_leader(
+            "vr-view-named-before-saving",
+            "a view that a hung disk never stores keeps a restarted replica from following the primary",
+            ("elect", "NOTHING if state.is_leader else NEWEST", "NOTHING"),
+        ),
+    ),
+    (
+        "raft/a-timeout-shrinks-after-a-stall",
+        of_leader(
+            "raft-timeout-never-shrinks",
+            "one stall leaves the cluster without a leader for many times as long",
+            ("leader.election", "if self._timeout_us >= 4 * base_us:", "if False:"),
+        ),
+    ),
+    (
+        "raft/a-timeout-shrinks-after-a-stall",
+        of_leader(
+            "raft-stall-of-a-dead-peer-counts",
+            "the last, slow answer of a peer that has died sets all later timeouts",
+            ("leader.election", "        state.forget_stall(peer)\n", ""),
+        ),
+    ),
+    (
         "vr/a-recovery-needs-its-nonce",
         of_leader(
             "vr-any-nonce",

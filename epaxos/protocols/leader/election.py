@@ -67,10 +67,30 @@ class Election(abc.ABC):
 
     def _rest(self) -> None:
         """Start a new election timeout now. It is random, so that two candidates seldom split the votes."""
-        base_us = self.state.election_us() << min(self._failures, DOUBLINGS_MAX)
+        base_us = self._base_us()
         self._since_us = self.state.now.mono_us
         self._timeout_us = base_us + self.state.rng.randrange(0, base_us)
         self._set_timer()
+
+    def _base_us(self) -> int:
+        """Return the shortest timeout that would be drawn now. The longest is twice that."""
+        return self.state.election_us() << min(self._failures, DOUBLINGS_MAX)
+
+    def on_rtt(self, peer: ReplicaId, rtt_us: int) -> None:
+        """Record a round trip to `peer`."""
+        self.state.on_rtt(peer, rtt_us)
+        self._fit_timeout()
+
+    def _fit_timeout(self) -> None:
+        """Shorten a timeout that was drawn from much longer round trips than the present ones.
+
+        Say that B stalls for 10 s, and so answers a ping of A that late. A draws a timeout of 50 to 100 s. The next
+        ping takes milliseconds, but without a leader A's clients would still wait for all of that timeout.
+        """
+        base_us = self._base_us()
+        if self._timeout_us >= 4 * base_us:  # jitter alone must not cut a timeout short
+            self._timeout_us = base_us + self._timeout_us % base_us
+            self._set_timer()
 
     def _set_timer(self) -> None:
         self.state.effects.append(SetTimer(timer=ELECTION, at_us=self._since_us + self._timeout_us))
@@ -112,6 +132,8 @@ class Election(abc.ABC):
         """
         state = self.state
         state.unlinked.add(peer)
+        state.forget_stall(peer)
+        self._fit_timeout()
         if self._relies_on(peer):
             self._contact_us = None
             self._shorten_timeout(state.rng.randrange(0, state.round_trip_us()))
