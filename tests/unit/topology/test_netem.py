@@ -10,9 +10,10 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
+from epaxos.errors import ConfigError
 from epaxos.runtime import system
 from epaxos.topology.__main__ import topology
-from epaxos.topology.lab import Lab, LabError, find, netem, state as lab_state
+from epaxos.topology.lab import Lab, LabError, find, netem, state as lab_state, tun
 from epaxos.topology.lab.links import Link
 
 pytestmark = pytest.mark.skipif(not system.IS_LINUX, reason="labs need Linux")
@@ -108,9 +109,13 @@ def test_each_direction_gets_the_properties_that_were_set_for_it(kernel, seed):
                 ("cut", "cut", True),
             ]
         )
-        run("set", *way, word)
-        for pair in pairs:
-            wanted[pair][name] = value
+        changed = {pair: wanted[pair] | {name: value} for pair in pairs}
+        if any(each["reorder"] and each["rate_bps"] for each in changed.values()):
+            with pytest.raises(ConfigError, match="more than its `rate`"):
+                run("set", *way, word)
+        else:
+            run("set", *way, word)
+            wanted |= changed
         kernel.check({pair: Link(**values) for pair, values in wanted.items()})
     run("heal")
     kernel.check(find("lab").state.original())
@@ -142,6 +147,20 @@ def test_a_change_that_is_refused_half_way_is_undone(kernel):
         run("set", "delay=7ms", "rate=1mbit")
     assert "every link has the delay of the matrix" in run("status")
     kernel.check(find("lab").state.original())
+
+
+@pytest.mark.parametrize("words", [("jitter=2148ms",), ("rate=1mbit", "reorder=25%")])
+def test_set_refuses_under_netem_what_only_the_router_can_do(kernel, monkeypatch, words):
+    with pytest.raises(ConfigError, match=r"CA>VA: .* `--backend tun`"):
+        run("set", "CA-VA", *words)
+    state, applied = find("lab").state, []
+    kernel.check(state.original())
+    assert state.links == state.original()
+    state.backend = "tun"
+    state.write()
+    monkeypatch.setattr(tun, "apply", applied.append)
+    run("set", "CA-VA", *words)
+    assert [each.links == each.original() for each in applied] == [False]
 
 
 def test_changes_at_the_same_time_all_take_effect(kernel):
