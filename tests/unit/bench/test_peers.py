@@ -104,3 +104,19 @@ async def test_what_there_is_not_is_refused(tmp_path: Path) -> None:
         PeersOptions(replicas=(14,))
     with pytest.raises(ConfigError, match="not a checkout"):
         PeersOptions(against=(tmp_path,)).contenders()
+
+
+async def test_a_row_has_no_p99_if_only_its_fastest_run_had_enough_commands() -> None:
+    row = peers.Row(system="etcd", replicas=3, load="one command", compiled=None)
+    for p50, p99 in (900, 1_500), (4_000, None), (5_000, None):
+        row.runs.append(peers.Run(per_s=1, p50=p50, p99=p99, cpu_us=None, syncs=None, load_us=None))
+    assert (row.median("p50"), row.median("p99")) == (4_000, None)
+
+
+async def test_peers_says_how_long_the_installed_systems_take_before_it_runs_one(
+    systems: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with peers.peers.make_context("peers", ["--systems", "many,single,absent", "--seconds", "10"]) as context:
+        peers.peers.invoke(context)
+    said = capsys.readouterr()
+    assert "about 8 minutes" in said.err and "there are 36" in said.err and not said.out and not TURNS
