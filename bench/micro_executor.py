@@ -1,7 +1,7 @@
 """The cost of the graph executor, compiled and in pure Python: `python -m epaxos.bench.micro_executor [--json]`.
 
 Three lanes take turns. The first rows have no conflicts: batches are decided at once, or learned first and decided
-later, beside 64 open instances. In the last rows every instance writes one hot key. There each instance follows all
+later, with 64 open instances. In the last rows every instance writes one hot key. There each instance follows all
 before it, decided last to first, or all depend on each other, in one group. Times are the best of several rounds. The
 nanoseconds a command are the cost of each command after the first in an instance.
 """
@@ -73,7 +73,7 @@ def in_a_ring(packed_parts: Sequence[bytes]) -> list[Decision]:
 
 
 def decide_fresh(executor: Any, decisions: Sequence[Decision]) -> None:
-    """Decide instances that were not learned before, beside `UNDER_WAY` others."""
+    """Decide instances that were not learned before, with `UNDER_WAY` others."""
     decide(executor, decisions[UNDER_WAY:])
 
 
@@ -93,7 +93,7 @@ def learn_and_decide(executor: Any, decisions: Sequence[Decision]) -> None:
 
 
 def look(executor: Any, decisions: Sequence[Decision]) -> None:
-    """Make the query that precedes the closing of a batch, beside `UNDER_WAY` other instances."""
+    """Make the query that precedes the closing of a batch, with `UNDER_WAY` other instances."""
     for _, batch, _ in decisions[UNDER_WAY:]:
         executor.contended(batch.packed)
 

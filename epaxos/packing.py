@@ -4,7 +4,7 @@
 `at=HEADER.size`, so that nothing is copied to be read. `py_…` are the pure-Python fallbacks. The plain names are the
 versions in use (`ext/batch.pyx` if it was built).
 
-Bytes from outside go through `check_packed` or `check_batch` once, on receipt. The other functions take sound packed
+Bytes from outside go through `check_packed` or `check_batch` once, on receipt. The other functions take valid packed
 buffers. They check the frame (lengths and limits) again, because that costs nothing, and never read or write outside of
 a buffer.
 """

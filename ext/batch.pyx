@@ -42,8 +42,8 @@ cdef object new_tuple = tuple.__new__  # the constructor of a NamedTuple is Pyth
 # ---------------------------------------------------------------------------------------------------------- checking
 
 
-cdef int64_t sound(const unsigned char *packed) noexcept nogil:
-    """The number of commands of a framed run, or -1 when its entries are not sound."""
+cdef int64_t count_if_valid(const unsigned char *packed) noexcept nogil:
+    """The number of commands of a framed run, or -1 when its entries are malformed."""
     cdef uint32_t n = entry_count(packed), i
     cdef const Entry *table = entry_table(packed)
     cdef int64_t commands = 0, key_end = 0
@@ -60,7 +60,7 @@ cdef int64_t sound(const unsigned char *packed) noexcept nogil:
 
 
 cdef int64_t checked(bytes packed, Py_ssize_t at) except -1:
-    cdef int64_t commands = sound(framed(packed, at))
+    cdef int64_t commands = count_if_valid(framed(packed, at))
     if commands < 0:
         explain(packed, at)
     return commands

@@ -1,7 +1,7 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
 """The compiled version of `epaxos/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
 
-Messages and records consist of these. Everything else, and everything unsound, goes to the pure-Python fallback, which
+Messages and records consist of these. Everything else, and everything malformed, goes to the Python fallback, which
 also has the words for what is wrong. Text is written here too, for the calls of replicated objects.
 """
 

@@ -1,7 +1,7 @@
 # cython: boundscheck=False, wraparound=False
 """The compiled version of `py_encode` and `py_decode` in `epaxos/messages.py`.
 
-The frequent kinds of fields are checked here, and the others by their `Kind`. Every unsound message goes to the
+The frequent kinds of fields are checked here, and the others by their `Kind`. Every malformed message goes to the
 pure-Python fallback, which has the words for what is wrong.
 """
 
@@ -108,7 +108,7 @@ cdef bint is_vector(value, Py_ssize_t n) except -1:
 
 
 cdef object build(cls, list array, bytes raw, Py_ssize_t n):
-    """Return the message, whose fields replace the items of `array`. None or ProtocolError: it is unsound."""
+    """Return the message, whose fields replace the items of `array`. None or ProtocolError: it is malformed."""
     cdef Plan plan = plan_of(cls)
     cdef PyObject *values[FIELDS_MAX]
     cdef Py_ssize_t at

@@ -317,7 +317,7 @@ cdef class Writer:
         return digest
 
     cdef uint64_t write_once(self, object value, int depth, int holders) except? 0:
-        """Write a value that is no scalar, or a reference to it."""
+        """Write a value that is not a scalar, or a reference to it."""
         cdef uint64_t digest
         cdef tuple known
         cdef size_t key = <size_t><PyObject *>value

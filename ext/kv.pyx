@@ -112,7 +112,7 @@ cdef struct Part:
 
 
 cdef struct Walk:
-    # A sound packed buffer, and how far it has been walked.
+    # A valid packed buffer, and how far it has been walked.
     const Entry *table
     const char *body
     const uint64_t *hashes

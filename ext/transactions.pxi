@@ -26,7 +26,7 @@ cdef inline bint is_simple(const Walk *walk, uint32_t i) noexcept:
 
 
 cdef Py_ssize_t simple_commands(const Walk *walk, uint32_t first, uint32_t end) noexcept:
-    """The number of commands in a sound transaction if all are simple and no key is watched, or else 0."""
+    """The number of commands in a valid transaction if all are simple and no key is watched, or else 0."""
     cdef Part head = part(walk, first)
     cdef Py_ssize_t size = head.payload_bytes - WATCHER_BYTES, count = size // <Py_ssize_t>sizeof(uint32_t) - 1, number
     cdef uint64_t at = first + 1

@@ -1,6 +1,6 @@
 """Fails a test that hangs, and says where its threads and its tasks of trio wait. `conftest.py` watches every test.
 
-A busy machine must not fail a sound test. So the time in which the test or one of its processes waits for a processor
+A busy machine must not fail a healthy test. So the time in which the test or one of its processes waits for a processor
 does not count. It uses a timer and no thread, since some tests count threads, and others fork.
 """
 

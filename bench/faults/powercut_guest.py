@@ -60,7 +60,7 @@ def say(*args: object) -> None:
 
 
 def majority(sites: Sequence[str], cuts: int) -> list[str]:
-    """Return the replicas that start first after that many cuts. A new cluster is founded by all."""
+    """Return the replicas that start first after that many cuts. A new cluster is bootstrapped by all."""
     size = len(sites) // 2 + 1 if cuts else len(sites)
     return sorted(sites[(cuts + at) % len(sites)] for at in range(size))
 

@@ -252,7 +252,7 @@ class LocalCluster:
     def events(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the event log of a replica, over all its starts."""
         for line in self._log(name).read_bytes().splitlines():
-            with suppress(ValueError):  # a kill cut the line, or it is no event
+            with suppress(ValueError):  # a kill cut the line, or it is not an event
                 yield json.loads(line)
 
     def running(self) -> bool:

@@ -203,7 +203,7 @@ async def _serves(cluster: LocalCluster, site: str) -> None:
 
 
 def _enter(record: Record, site: str, tally: Tally) -> None:
-    """Enter the answered commands of one site, and the errors of the others."""
+    """Enter the acknowledged commands of one site, and the errors of the others."""
     kinds = ((OTHER, tally.cold_due_us, tally.cold_us), (SHARED, tally.hot_due_us, tally.hot_us))
     for kind, due_us, took_us in kinds:
         record.answers[site, kind] = [

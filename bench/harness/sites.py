@@ -1,4 +1,4 @@
-"""The results of each site of a loaded cluster beside the bounds of the matrix, and their table.
+"""The results of each site of a loaded cluster compared with the bounds of the matrix, and their table.
 
 The bounds are computed from the protocol and the matrix alone (`topology.bounds`).
 """

@@ -23,7 +23,7 @@ KINDS: Final = (OTHER, SHARED)
 
 
 class Answer(NamedTuple):
-    """An answered command: its intended send time, and the time from there to the reply."""
+    """An acknowledged command: its intended send time, and the time from there to the reply."""
 
     due_us: int
     took_us: int
@@ -35,7 +35,7 @@ class Answer(NamedTuple):
 
 
 Answers = Mapping[tuple[str, str], Sequence[Answer]]
-"""(site, kind of key) -> its answered commands."""
+"""(site, kind of key) -> its acknowledged commands."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,7 +144,7 @@ class Bucket(NamedTuple):
     answered: int
     """The number of replies in it."""
     p50_us: int | None
-    """The median latency of the answered commands that were due in it, or None if there are too few."""
+    """The median latency of the acknowledged commands that were due in it, or None if there are too few."""
     max_us: int | None
 
 

@@ -79,7 +79,7 @@ class Closed:
     errors: Counter[str] = field(default_factory=Counter)
     """Error text -> number of replies."""
     all_answered: int = 0
-    """The number of answered commands, including the warm-up."""
+    """The number of acknowledged commands, including the warm-up."""
     load_us: float | None = None
     """The CPU time that the load itself spends on a command."""
 

@@ -25,7 +25,7 @@ REASONS_MAX: Final = 16
 """The most error texts that are counted separately. It bounds the memory if each command has another text."""
 
 Sample = tuple[int, int, bool]
-"""An answered command: its intended send time and its latency in microseconds, and whether it only read."""
+"""An acknowledged command: its intended send time and its latency in microseconds, and whether it only read."""
 
 
 def rank(count: int, share: float) -> int | None:
@@ -93,7 +93,7 @@ class Tally:
     """Error text -> number of commands."""
 
     def answer(self, due_us: int, took_us: int, hot: bool, is_read: bool = False) -> None:
-        """Count an answered command. `took_us` counts from its intended send time."""
+        """Count an acknowledged command. `took_us` counts from its intended send time."""
         (self.hot_due_us if hot else self.cold_due_us).append(due_us)
         (self.hot_us if hot else self.cold_us).append(took_us)
         (self.hot_reads if hot else self.cold_reads).append(is_read)
@@ -110,7 +110,7 @@ class Tally:
         self.because(error)
 
     def samples(self) -> list[Sample]:
-        """Return the answered commands."""
+        """Return the acknowledged commands."""
         reads = map(bool, self.cold_reads + self.hot_reads)
         return list(zip(self.cold_due_us + self.hot_due_us, self.cold_us + self.hot_us, reads, strict=True))
 

@@ -62,7 +62,7 @@ def protocols(result: Result) -> Pieces:
 
 
 def duels(result: Result) -> Pieces:
-    """Yield a row for each workload and kind of command, with EPaxos beside Raft."""
+    """Yield a row for each workload and kind of command, with EPaxos compared with Raft."""
     found = Findings(result)
     head = ["load", "commands", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
     rows = [
@@ -77,7 +77,7 @@ def duels(result: Result) -> Pieces:
 
 
 def paper(results: Sequence[Result]) -> tuple[Table, str]:
-    """Return a row for each number of sites, with both variants of EPaxos beside the paper's figures."""
+    """Return a row for each number of sites, with both variants of EPaxos compared with the paper's figures."""
 
     def spread(cell: Result) -> str:
         medians_us = cell["kinds"]["writes"]["sites"].values()

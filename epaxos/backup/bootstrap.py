@@ -1,4 +1,4 @@
-"""A backup of a state that no cluster has had, on which `restore` founds one."""
+"""A backup of a state that no cluster has had, on which `restore` bootstraps one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from epaxos.storage.identity import NEWEST_VERSION
 
 
 def save_state(machine: StateMachine, path: str | Path, *, progress: Progress | None = None) -> dict[str, Any]:
-    """Write the state of a machine that no replica runs as a backup, on which `restore` founds a cluster. It blocks.
+    """Write the state of a machine that no replica runs as a backup, from which `restore` makes a cluster. It blocks.
 
     Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError, and what the machine raises.
     """

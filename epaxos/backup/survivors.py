@@ -132,7 +132,7 @@ def _clash(first: _Directory, second: _Directory) -> str:
 
 
 def _are_forks(first: _Directory, second: _Directory) -> bool:
-    """True if one cluster was founded again on empty disks. It then has the same id, and other disks as its members."""
+    """True if one cluster was bootstrapped again on empty disks. It then has the same id, but other disks."""
     one, other = first.identity, second.identity
     if one.disk in second.met and other.disk in first.met:
         return False

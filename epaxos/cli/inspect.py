@@ -1,4 +1,4 @@
-"""`epaxos inspect`: what a data directory holds, and whether it is sound. Its replica must not run. Nothing
+"""`epaxos inspect`: what a data directory holds, and whether it is intact. Its replica must not run. Nothing
 is changed."""
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class _Contents:
 
 
 def run(path: Path, *, verify: bool, console: Console) -> int:
-    """Show the contents. The exit code says whether they are sound, as far as that was checked.
+    """Show the contents. The exit code says whether they are intact, as far as that was checked.
 
     Raises StorageError if `path` is not a data directory, or is in use.
     """

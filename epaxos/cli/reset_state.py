@@ -41,7 +41,7 @@ def run(path: Path, *, force: bool, console: Console) -> None:
 
 
 def undo(path: Path, console: Console) -> None:
-    """Take the discarded state back. Raises ConfigError if that is not sound, and StorageError as a start does."""
+    """Take the discarded state back. Raises ConfigError if that is not safe, and StorageError as a start does."""
     with looked_at(path) as identity, closing(_records(path)) as stored:
         used_bytes = stored.used_bytes
         try:

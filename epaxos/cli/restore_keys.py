@@ -238,7 +238,8 @@ class KeyWriter(ABC):
     async def _write_large(self, key: Key) -> str:
         """Build a key under a temporary name, rename it, and return the outcome.
 
-        The rename is no script: that would copy the value to be able to undo itself, and fail for millions of elements.
+        The rename is not a script: that would copy the value to be able to undo itself, and fail for millions of
+        elements.
         """
         execute, temporary = self._client.execute, temporary_name(key.name)
 
@@ -263,7 +264,8 @@ class KeyWriter(ABC):
             if not await execute(*(("PEXPIREAT", temporary, key.number) if key.number else ("PERSIST", temporary))):
                 raise deleted
             try:
-                # A client can take a lock only where no key is, so only a key that exists and is no lock is replaced.
+                # A client can take a lock only where no key is, so only a key that exists and is not a lock is
+                # replaced.
                 if await execute("RENAMENX", temporary, key.name):
                     return "restored"
                 if (outcome := await judge()) == "restored":

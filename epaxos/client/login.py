@@ -80,7 +80,7 @@ class Identity(NamedTuple):
 
 
 async def identify(stream: trio.abc.Stream, greeting: bytes, name: str, *, ordered: bool) -> Identity | None:
-    """Log in with `greeting`, and return the identity of the server, or None if it is no replica.
+    """Log in with `greeting`, and return the identity of the server, or None if it is not a replica.
 
     `name` is that of the expected replica, for errors. Raises ResponseError if the login is refused, and OSError.
     """

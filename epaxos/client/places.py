@@ -90,8 +90,8 @@ class Places:
     def _may_stand_in(self, at: int, found: Identity) -> bool:
         """True if any replica will do, and the file is not mistaken about this address.
 
-        That holds for an endpoint, and for a load balancer, whose address is no member's. It also holds if the client
-        has seen this replica take over the address from a member that was removed.
+        That holds for an endpoint, and for a load balancer, whose address is not a member's. It also holds if the
+        client has seen this replica take over the address from a member that was removed.
         """
         if self._config.replicas[at].is_endpoint:
             return True

@@ -41,8 +41,8 @@ _KEYS: Final = (
         "cluster_id",
         "the id that `epaxos members --toml` prints",
         "none",
-        "set it once the cluster runs: a replica on an empty directory then always joins, and never founds a second "
-        "cluster",
+        "set it once the cluster runs: a replica on an empty directory then always joins, and never bootstraps a "
+        "second cluster",
     ),
     KeyDoc(
         "protocol",
@@ -105,7 +105,7 @@ _KEYS: Final = (
         "replica.read_replica",
         "true or false",
         "false",
-        "the replica serves stale reads, as with `--read-replica`; it never founds a cluster or votes, and "
+        "the replica serves stale reads, as with `--read-replica`; it never bootstraps a cluster or votes, and "
         "`epaxos health` misses it when it is down",
     ),
     KeyDoc(

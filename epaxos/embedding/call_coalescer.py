@@ -28,7 +28,7 @@ CALLS_MAX: Final = 256
 BYTES_MAX: Final = 1 << 16
 """The size of a command from which on it takes no more calls. A larger call has a command of its own."""
 _KEY_BYTES: Final = 16
-"""The size of a key's entry in a batch, beside the key."""
+"""The size of a key's entry in a batch, besides the key."""
 
 
 class _TrioFuture:

@@ -6,8 +6,8 @@ a single clock that is wrong, or that is set, changes the time of no batch. Say 
 A, and C's clock is a minute ahead. If C's batches carried C's own time, the next of them would expire the lock, and a
 second client would get it while the first still counts on it.
 
-A monotonic clock stands still while its machine sleeps, and then all these offsets are wrong. The own wall clock shows
-that by a jump. The peers' readings are discarded then, and their next pings bring new ones.
+A monotonic clock stands still while its machine sleeps, and then all these offsets are wrong. This replica's wall clock
+shows that by a jump. The peers' readings are discarded then, and their next pings bring new ones.
 
 `Engine` passes the readings in, and asks for the time in each turn. `Preflight` asks for the skew of each voter.
 """
@@ -55,7 +55,7 @@ class ClusterClock:
         self._agreed_us: int | None = None
         """The last such offset that was computed from the clocks of a majority."""
         self.jumped_us = 0
-        """The monotonic time at which the own wall clock last jumped, and all readings were forgotten."""
+        """The monotonic time at which this replica's wall clock last jumped, and all readings were forgotten."""
 
     def enter(self, n: int, others: Container[PeerId], *, votes: bool) -> None:
         """Count the clocks of an epoch's `n` voters: the `others`, and this replica if it `votes`."""
@@ -68,7 +68,7 @@ class ClusterClock:
 
         A reading that has waited on a stalled link looks like a slow clock. Say that B's clock is right, and its
         reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So the
-        known offset, at first the own one, changes only as far as no possible age of the reading explains it.
+        known offset, at first this replica's own, changes only as far as no possible age of the reading explains it.
         """
         is_first = peer not in self._received_offsets_us
         known_us = self._received_offsets_us.get(peer, offset_us if self._own_us is None else self._own_us)
@@ -106,8 +106,8 @@ class ClusterClock:
             if len(offsets_us) >= self._majority:
                 self._agreed_us = self._median_us
             elif self._agreed_us is not None:
-                # The own wall clock has jumped, so it must not decide alone. The last offset of a majority is likely
-                # to hold still, since the monotonic clock seldom jumps.
+                # This replica's wall clock has jumped, so it must not decide alone. The last offset of a majority is
+                # likely to hold still, since the monotonic clock seldom jumps.
                 self._median_us = self._agreed_us
         return Now(now.mono_us, now.wall_us, now.mono_us + self._median_us, version, now.device_us)
 
@@ -132,7 +132,7 @@ class ClusterClock:
         return None if middle is None else now.wall_us - now.mono_us - middle[0]
 
     def skew_us(self, peer: PeerId | None, now: Now, newest_ms: int) -> int | None:
-        """Return how far the clock of a peer, or with None the own, is ahead of `time_ms`, if both are known."""
+        """Return how far a peer's clock (with None, this replica's) is ahead of `time_ms`, if both are known."""
         offset_us = now.wall_us - now.mono_us if peer is None else self._received_offsets_us.get(peer)
         time_ms = self.time_ms(now, newest_ms)
         return None if offset_us is None or not time_ms else now.mono_us + offset_us - 1_000 * time_ms

@@ -121,7 +121,7 @@ class HealthMeter:
         """Return the present condition of this replica, or the last reported one of a peer."""
         return self.health(self._out.now.mono_us) if peer == self._peers.me else self._reports.get(peer, _UNREPORTED)
 
-    # -- this replica beside its peers, for its readiness
+    # -- this replica compared with its peers, for its readiness
 
     def disk_lag_us(self, now_us: int) -> int:
         """Return the time of a write here if the disk is slow and a majority of the voters has faster ones, or 0."""
@@ -171,7 +171,8 @@ class WriteTimes:
         """Return the time of a write if this disk is slow and `needed` of the peers' are faster. Otherwise return 0.
 
         Say that the disks of all three replicas take a second. If each called itself unready, a load balancer would
-        have no replica left, and clients would gain nothing elsewhere. So a disk lags only beside enough faster ones.
+        have no replica left, and clients would gain nothing elsewhere. So a disk lags only in comparison with enough
+        faster ones.
         """
         # The fastest write here is compared with the slowest of each peer, so that a single stall changes nothing.
         took_us = min(self._took_us) if len(self._took_us) == SAMPLES else 0

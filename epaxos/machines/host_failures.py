@@ -43,7 +43,7 @@ def zone_names() -> frozenset[str]:
 def is_host_failure(error: BaseException, zones_of_peers: Callable[[], Container[str]] = tuple) -> bool:
     """True if another host may not have raised this error.
 
-    A `raise PermissionError` of the program is no failure: every replica reaches that statement. Nor is endless
+    A `raise PermissionError` of the program is not a failure: every replica reaches that statement. Nor is endless
     recursion, which overflows the stack of every host.
     """
     if any(_is_lack(each, error, zones_of_peers) for each in _with_causes(error)):

@@ -20,7 +20,7 @@ Directory = Path | str | None
 BLOCK_BYTES: Final = 1 << 22
 """The memory that chunks may take before they go to the file."""
 _OBJECT_BYTES: Final = 48
-"""The memory of a chunk beside its content. A machine may give one for each row."""
+"""The memory of a chunk besides its content. A machine may give one for each row."""
 
 
 class _Block(NamedTuple):

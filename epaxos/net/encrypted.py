@@ -236,7 +236,7 @@ class TlsStream(trio.abc.Stream):
 
 
 class _Encrypted(Endpoint):
-    """Wraps an endpoint in TLS. The carrier sees only records, and the inner endpoint only plaintext and its sizes."""
+    """Wraps an endpoint in TLS. The transport sees only records, and the inner endpoint only plaintext and sizes."""
 
     def __init__(self, cipher: Cipher, inner: Endpoint, rest: bytes) -> None:
         self._cipher = cipher
@@ -252,7 +252,7 @@ class _Encrypted(Endpoint):
         self._has_ended = False
 
     def release(self) -> None:
-        """Let go of the buffers at the end. Endpoints and their carrier form cycles, which wait for a collection."""
+        """Let go of the buffers at the end. Endpoints and their transport form cycles, which wait for a collection."""
         self.transport, self._waiting = Endpoint.transport, b""
 
     def received(self, data: bytes) -> None:
@@ -294,7 +294,7 @@ class _Encrypted(Endpoint):
         text = self._waiting or self._inner.outgoing()
         if not text:
             return b""
-        # While pieces went out, the inner endpoint may have woken the carrier without being asked.
+        # While pieces went out, the inner endpoint may have woken the transport without being asked.
         self.has_more = bool(self._waiting) or len(text) > PIECE_BYTES or self._inner.has_more
         self._waiting = b""
         if len(text) > PIECE_BYTES:

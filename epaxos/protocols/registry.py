@@ -205,7 +205,7 @@ def _foreign_codes() -> set[int]:
 
 
 def _checked(name: str, spec: object, others: Sequence[ProtocolSpec]) -> ProtocolSpec:
-    """Return the spec of an entry point, with its code imported. Raises _Unfit if it cannot run beside others."""
+    """Return the spec of an entry point, with its code imported. Raises _Unfit if it cannot run alongside others."""
     if not isinstance(spec, ProtocolSpec) or spec.name != name:
         raise _Unfit(f"the entry point must be a ProtocolSpec with the name {name!r}")
     if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", name) or name in ("all", "classic", "etcd"):

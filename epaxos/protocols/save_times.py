@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 HANG_US: Final = 500_000
-"""A save that takes longer is no brief stall. A hung save never ends, so it would never show in the usual time."""
+"""A save that takes longer is not a brief stall. A hung save never ends, so it would never show in the usual time."""
 SAVE_MAX_US: Final = 2_000_000
 """The most that one save counts for. An idle replica keeps its last measurement, which may be of a disk that hung."""
 

@@ -16,7 +16,7 @@ import trio
 async def bare_nursery() -> AsyncIterator[trio.Nursery]:
     """Open a nursery that raises a single error as it is, without an exception group around it.
 
-    Cancellations beside an error are dropped. Otherwise the cancelled scope would leave the error in a group.
+    Cancellations that come with an error are dropped. Otherwise the cancelled scope would leave the error in a group.
     """
     try:
         async with trio.open_nursery() as nursery:

@@ -42,7 +42,7 @@ class Pace:
         self._free_s = -math.inf
 
     async def admit(self, limit: trio.CancelScope) -> None:
-        """Wait for the next place. The wait does not count against `limit`: it is no fault of the other end."""
+        """Wait for the next place. The wait does not count against `limit`: it is not the other end's fault."""
         left_s, limit.deadline = limit.deadline - trio.current_time(), math.inf
         is_next = trio.Event()
         if not self._waiting:

@@ -41,7 +41,7 @@ def _faults(schema: Schema) -> Iterator[str]:
                 empty.execute(each.sql)
             except sqlite3.OperationalError as error:  # it needs a function or a collation of the old program
                 yield f"{each.name}: {error}"
-        yield schema.broken_key()  # SQLite only counts violations, so mending an old one would excuse a new one
+        yield schema.broken_key()  # SQLite only counts violations, so repairing an old one would hide a new one
         yield from map(schema.fault_of_rows, schema.tables)
         empty.executescript("PRAGMA foreign_keys = ON; PRAGMA ignore_check_constraints = ON")
         empty.set_progress_handler(lambda: True, STEPS_MAX)

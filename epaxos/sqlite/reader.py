@@ -1,4 +1,4 @@
-"""Runs a slow query beside the replica's loop, on a read-only connection that sees what the file has committed."""
+"""Runs a slow query alongside the replica's loop, on a read-only connection that sees what the file has committed."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ LOG_FILE: Final = "log"
 GROUP_BYTES: Final = 1 << 23
 """The records that one transaction takes. LMDB holds them in memory until it commits."""
 _RECORD_BYTES: Final = 200
-"""The memory of a record beside its key and its value."""
+"""The memory of a record besides its key and its value."""
 
 
 class _Log:

@@ -229,7 +229,7 @@ class PeerRecords(Interface):
         """
 
     async def remember(self, met: Mapping[str, PeerRecord]) -> None:
-        """Store these peer records, together with all others and the progress of the own disk.
+        """Store these peer records, together with all others and the progress of this replica's disk.
 
         They are durable on return. Raises StorageError if the write fails.
         """

@@ -273,7 +273,7 @@ class ByHand:
         return executor
 
     def corrupt(self, i: ReplicaId, key: bytes, flaw: Flaw | None = Flaw.VALUE) -> None:
-        """Damage a record of site `i`, or with None mend it."""
+        """Damage a record of site `i`, or with None repair it."""
         self.flaws[i].pop(key, None)
         if flaw is not None:
             self.flaws[i][key] = flaw

@@ -21,7 +21,7 @@ class Flaw(enum.Enum):
     VALUE = "value"
     """It fails its checksum."""
     DECAY = "decay"
-    """Only a scrub sees that. Reads get a sound page from the cache, until the machine restarts."""
+    """Only a scrub sees that. Reads get an intact page from the cache, until the machine restarts."""
     KEY = "key"
     """A bit of its key has flipped, so a search does not find it."""
 
@@ -66,7 +66,7 @@ def lose_cache(flaws: Flaws) -> None:
 
 
 def overwrite(flaws: Flaws, batch: WriteBatch) -> None:
-    """Mend the records that a batch writes again."""
+    """Repair the records that a batch writes again."""
     for key, _ in batch.puts if flaws else ():
         flaws.pop(key, None)
 

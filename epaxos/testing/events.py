@@ -1,7 +1,7 @@
 """The events of a cluster by hand, as values. Each is one line of a scenario file.
 
-The simulator's tape and the model's counterexamples are lists of them. `scenarios.writing` makes a file of such a list,
-and `scenarios.replay` plays it under an invariant.
+The simulator's event trace and the model's counterexamples are lists of them. `scenarios.writing` makes a file of such
+a list, and `scenarios.replay` plays it under an invariant.
 """
 
 from __future__ import annotations

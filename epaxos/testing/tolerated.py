@@ -2,13 +2,13 @@
 
 A reason must be one that a user would accept, and the manual must tell of the outcome. Code that lets something pass
 counts it in `Record.tolerated`, and `epaxos sim --seeds` prints the counts. A count that jumps shows a fault which an
-excuse is hiding.
+outcome of this list is hiding.
 
 The random test of operations (`operations/`) runs no invariants of the simulator, and counts nothing. It lets pass:
 
 - A wrong verdict of `epaxos health` for `health.WITHIN_S`, since replicas notice a fault only after a timeout.
-- A green verdict beside slow links, a hung disk or a wrong clock, if every voter takes writes all the same.
-- A degraded verdict in a sound cluster while a read lease returns, which takes up to a minute.
+- A green verdict despite slow links, a hung disk or a wrong clock, if every voter takes writes all the same.
+- A degraded verdict in a healthy cluster while a read lease returns, which takes up to a minute.
 - Reordered and rejected writes in a state that `epaxos recover` has salvaged from a minority. It says so.
 """
 
@@ -18,7 +18,7 @@ import enum
 
 
 class Tolerated(enum.Enum):
-    """An outcome, and why it is no violation."""
+    """An outcome, and why it is not a violation."""
 
     UNKNOWN_OUTCOME = "a command's outcome is unknown: its replica died, or its client gave up. It counts at most once"
     REJECTED = "a command is rejected, as without a quorum or on a full disk. Unless it only reads, it never executes"

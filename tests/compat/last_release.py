@@ -34,7 +34,7 @@ FILES: Final = (
 )
 
 REACHES_INSIDE: Final = re.compile(r"monkeypatch\.setattr|\bpatch[.(]|\._[a-z]")
-"""A test that replaces a part of the package, or uses a private attribute, is no program that must keep working."""
+"""A test that replaces a part of the package, or uses a private attribute, is not a program that must keep working."""
 
 OUTDATED: Final[dict[str, str]] = {}
 """The name of a test -> why it may fail although no program breaks. Empty this after each release."""

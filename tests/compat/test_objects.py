@@ -1,4 +1,4 @@
-"""A replicated object of this version beside one of a release, in a cluster that has not finished its upgrade."""
+"""A replicated object of this version alongside one of a release, in a cluster that has not finished its upgrade."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from tests.fuzz.lua_programs import tame_program, wild_program
 from tests.support.processes import epaxos
 
 FIRST, FIXED_LIMIT = next(each for each in RELEASES if each.schema == 2), release("0.5.0")
-"""The first release with scripts, and the last whose limit of steps was no setting."""
+"""The first release with scripts, and the last whose limit of steps was not a setting."""
 NAMES = ("CA", "VA", "IR")
 ON_LONG_STRINGS = ("'append', 'k', 'x'", "'setrange', 'k', 9, 'x'", "'setbit', 'k', 9, 1", "'del', 'k', 'none'")
 

@@ -169,8 +169,8 @@ class Comparison:
         self._fail(asked)
 
     def _fail(self, asked: Asked) -> None:
-        story = "\n".join(f"  {each.words!r} -> {each.ours!r}" for each in self._recent[:-1])
-        raise Unequal(f"{asked.words!r}\n  ours  {asked.ours!r}\n  Redis {asked.theirs!r}\nbefore:\n{story}")
+        history = "\n".join(f"  {each.words!r} -> {each.ours!r}" for each in self._recent[:-1])
+        raise Unequal(f"{asked.words!r}\n  ours  {asked.ours!r}\n  Redis {asked.theirs!r}\nbefore:\n{history}")
 
 
 def _messages(listener: Talk) -> list[bytes]:

@@ -128,7 +128,7 @@ RAW: Final = (
     b"PING post\r\nposter\r\nhost\r\n",
     b"nosuch " + b"a" * 300 + b"\r\n",
 )
-"""What is no command, or no sensible one."""
+"""Input that is not a command, or not a sensible one."""
 
 PASSWORD: Final = b"pw"
 LOCKED: Final = (

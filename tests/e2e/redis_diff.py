@@ -73,7 +73,7 @@ def _run(comparison: Comparison, commands: int, seed: int, title: str) -> None:
 
 
 def main() -> None:
-    """Exits with 1 and the story of the first reply that differs."""
+    """Exits with 1 and the history of the first reply that differs."""
     options = argparse.ArgumentParser(description="the same random commands to Redis and to replicas")
     options.add_argument("--commands", type=int, default=200_000, help="for each comparison")
     options.add_argument("--replicas", default="1,5", help="sizes of clusters, one after the other")

@@ -180,7 +180,7 @@ async def test_with_a_preferred_leader_every_replica_answers(tmp_path: Path) -> 
         assert await epaxos(tmp_path, "set", "greeting", "hello") == Done(0, "OK\n", "")
         for name in NAMES:
             assert await epaxos(tmp_path, "get", "greeting", "--at", name) == Done(0, "hello\n", "")
-        # The reads before are no part of the log: they must not count as something that the others lack.
+        # The reads before are not part of the log: they must not count as something that the others lack.
         waited = await epaxos(tmp_path, "status", "--wait", "20")
         assert (waited.code, waited.err) == (0, "")
         assert (await epaxos(tmp_path, "status", "--prometheus", "--at", "VA")).code == 0

@@ -270,7 +270,7 @@ def test_two_labs_are_apart(lab: Lab) -> None:
 
 @pytest.mark.parametrize("after_lines", [0, 1])
 def test_a_set_up_that_was_killed_leaves_nothing_behind_once_it_is_taken_down(after_lines: int) -> None:
-    """Killed as soon as its state is there, and when all is there and it has said so; a lab beside it stays."""
+    """Killed as soon as its state is there, and when all is there and it has said so; a lab alongside it stays."""
     before = of_this_machine()
     words = [sys.executable, "-m", "topology", "up", "gryff5", "--name", NAME]
     other = bring_up(MATRIX, name=OTHER)

@@ -162,7 +162,7 @@ async def test_a_dry_run_names_what_the_cluster_could_not_serve(source: redis.Re
         await cluster.wait_ready(within_s=WITHIN_S)
         source.set("fits", bytes(VALUE_BYTES))
         source.execute_command("DEBUG", "SLEEP", 0)
-        for _ in range(2):  # the commands of the first run are no finding of the second
+        for _ in range(2):  # the commands of the first run are not a finding of the second
             assert (await dry_run())[::2] == (0, "")
 
         source.config_set("maxmemory-policy", "allkeys-lru")

@@ -35,7 +35,8 @@ OF_SEVERAL_LINES: Final = (
     "#!lua flags=xx\nreturn 1",
 )
 UNSTEADY: Final = re.compile(rb"-nan|(?<![\w.])-0(?![\w.])")
-"""What Redis itself prints with or without a sign: what is no number, and a zero that its compiler has folded."""
+"""What Redis itself prints with or without a sign: a value that is not a number, and a zero that its compiler has
+folded."""
 
 
 @pytest.fixture

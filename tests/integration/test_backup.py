@@ -87,7 +87,7 @@ async def test_compaction_waits_for_a_slow_backup(autojump_clock, cluster_text, 
 
 
 async def test_a_backup_reads_no_compacted_command_wherever_compaction_meets_it(monkeypatch):
-    """Such a read would find no record, and have a sound disk repaired."""
+    """Such a read would find no record, and have a healthy disk repaired."""
     monkeypatch.setattr(export, "SCAN_SCCS", 2)
     sccs = ["a", "bc", "d", "ef", "g"]
     whole = [(number, id_) for number, scc in enumerate(sccs, 1) for id_ in scc]

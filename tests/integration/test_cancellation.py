@@ -1,7 +1,7 @@
-"""A strike behind every single step of the program while a proposal is under way: the caller is cancelled, a replica
+"""A fault after every single step of the program while a proposal is under way: the caller is cancelled, a replica
 stops, a link breaks. Whoever was told something was told the truth, and nothing stays behind.
 
-The steps of one moment run in an order that trio draws; so a strike at step k is not the same strike each time, and
+The steps of one moment run in an order that trio draws; so a fault at step k is not the same fault each time, and
 the assertions are about what must hold after any.
 """
 
@@ -70,7 +70,7 @@ async def test_what_was_cancelled_before_it_was_proposed_never_happens(autojump_
 async def inject_everywhere(
     cluster: Cluster, outcomes: Outcomes, inject: Callable[[], None], heal: Callable[[], Awaitable[None]]
 ) -> int:
-    """Propose three commands at CA, from outside of its block, with a strike behind step 1, 2, 3, …; how many."""
+    """Propose three commands at CA, from outside of its block, with a fault after step 1, 2, 3, …; how many."""
     step, injected = 0, True
     while injected:
         step += 1

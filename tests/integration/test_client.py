@@ -91,7 +91,7 @@ async def pair(cluster: Cluster, near: str = "CA") -> AsyncIterator[tuple[Client
 
 
 class Outcome:
-    """What became of a command that runs beside the test."""
+    """What became of a command that runs alongside the test."""
 
     def __init__(self) -> None:
         self.value: object = None

@@ -271,7 +271,7 @@ async def test_a_result_that_is_not_kept_is_asked_for_no_more(
             with pytest.raises(Unknown, match="its result is not kept"):
                 await kv.incr("k")
             assert await kv.incr("k") == 2
-    assert [name for name, _ in played.calls] == ["CA", "VA", "VA"], "which is no fault of the replica"
+    assert [name for name, _ in played.calls] == ["CA", "VA", "VA"], "which is not a fault of the replica"
 
 
 async def test_asking_has_an_end(make_config: MakeConfig, autojump_clock: trio.testing.MockClock) -> None:

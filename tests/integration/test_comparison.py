@@ -13,7 +13,7 @@ pytestmark = pytest.mark.trio
 
 
 class Last(epaxos.StateMachine):
-    """Keeps the last command, beside `ballast`."""
+    """Keeps the last command, besides `ballast`."""
 
     ballast = b""
 

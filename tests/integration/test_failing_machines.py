@@ -218,7 +218,7 @@ class Run:
         await trio.sleep(0.3)
 
     async def call(self, name, command, is_query, calls):
-        """Note the reply, or None if there is none. Only the victim may fail a sound command."""
+        """Note the reply, or None if there is none. Only the victim may fail a valid command."""
         replica, key, reply = self.cluster.replicas.get(name), command.split(b" ")[1], None
         try:
             if replica is None:
@@ -285,7 +285,7 @@ async def play(run, config, seed, *, fault, place, has_snapshot):
                 await run.checkpoint()
             if cluster.machines[VICTIM].fault is None:
                 break
-        assert cluster.machines[VICTIM].fault is None, "the failure has not struck"
+        assert cluster.machines[VICTIM].fault is None, "the failure has not occurred"
         await run.round()
         await trio.sleep(1)
         if has_stopped := VICTIM not in cluster.replicas:

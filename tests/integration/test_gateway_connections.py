@@ -28,7 +28,7 @@ Line = tuple[FakeReplica, TlsStream]
 
 @pytest.fixture(params=product(["loop", "tasks"], ["plain", "tls"]), ids="-".join)
 async def line(request: pytest.FixtureRequest, securities: dict[str, Security]) -> AsyncIterator[Line]:
-    """A TCP connection to a gateway, under each carrier, with and without TLS."""
+    """A TCP connection to a gateway, under each transport, with and without TLS."""
     (transport, security), replica = request.param, FakeReplica()
     replica.tls = securities[security].port()
     with closing(Loop()) as loop:

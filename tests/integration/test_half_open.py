@@ -92,7 +92,7 @@ async def change(cluster, fact):
 
 
 async def lose(cluster, case):
-    """Strike, and perhaps strike the next connection too, during its handshake or after it."""
+    """Break a connection, and perhaps the next connection too, during its handshake or after it."""
     ends, (way, end) = cluster.network.ends, LOSERS[case["loser"]]
     (pair := ends[way])[end].lose()
     if "CA" in cluster.replicas:  # a new report leaves with the next ping, perhaps on the dead connection

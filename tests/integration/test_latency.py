@@ -1,4 +1,4 @@
-"""Beside one fault and traffic on other keys, and some seconds after a burst, a command takes its usual round trips.
+"""Despite one fault and traffic on other keys, and some seconds after a burst, a command takes its usual round trips.
 
 docs/reference/topology.md has those bounds. All sites are equally far apart, so no fault leaves only farther ones.
 docs/explanation/hot-keys.md has the bounds for a key that all sites write while one link is cut.
@@ -196,6 +196,6 @@ async def test_a_cut_link_costs_a_key_of_all_sites_no_more_than_the_manual_says(
 
 
 async def inject_later(fault):
-    """Strike while writes are in flight."""
+    """Inject the fault while writes are in flight."""
     await trio.sleep(2 * ROUND_TRIP_S)
     fault()

@@ -40,7 +40,7 @@ class History:
         self.world, self.rng, self.numbers = world, world.rng, count()
         self.live, self.copies = {}, []
         self.served = {}
-        """A disk -> its last start beside peers."""
+        """A disk -> its last start with peers."""
         self.acknowledged = []
 
     async def found(self, n):

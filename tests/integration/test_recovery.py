@@ -269,7 +269,7 @@ class Directories:
                 trio.run(mounted.peer_records.remember, {key: PeerRecord(self.disks[other], 1)})
 
     def inform(self, place: str, *initial_members: str) -> None:
-        """Give a learner the configuration of epoch 0. Founders that are no place were never met."""
+        """Give a learner the configuration of epoch 0. Initial members that are not among the places were never met."""
         voters = tuple(Member(lane, each[0], self.disks.get(each, "")) for lane, each in enumerate(initial_members))
         records = Epoch(Configuration(0, "epaxos", voters, len(voters)), None).record()
         with DirectoryVolume(self._folder / place).open(self._owners[place], map_bytes=1 << 24) as mounted:

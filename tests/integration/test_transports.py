@@ -1,4 +1,4 @@
-"""What holds for plain sockets holds over TLS, and under both carriers: generated cases on real connections."""
+"""What holds for plain sockets holds over TLS, and under both transports: generated cases on real connections."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def carrying(transport):
 
 
 class Talker(Endpoint):
-    """Sends what it is given, and holds its carrier to the rules of `Endpoint`."""
+    """Sends what it is given, and holds its transport to the rules of `Endpoint`."""
 
     def __init__(self, *, tells_the_end):
         self.heard, self.ends, self.why = b"", 0, None
@@ -282,7 +282,7 @@ async def fill_and_empty(case, port):
 
 
 async def test_a_port_keeps_its_limits_and_gets_its_places_back(securities, monkeypatch):
-    monkeypatch.setattr(gateways, "_CLOSING_US", 600_000_000)  # a busy machine is no slow client
+    monkeypatch.setattr(gateways, "_CLOSING_US", 600_000_000)  # a busy machine is not a slow client
     monkeypatch.setattr(gateways, "TURNING_AWAY_MAX", 3)
     monkeypatch.setattr(tcp, "_ROOM_MIN", tcp._ROOM_MIN // tcp.ACCEPTS_MAX * 2)
     monkeypatch.setattr(tcp, "ACCEPTS_MAX", 2)

@@ -139,7 +139,7 @@ class Leased(VirtualBench):
             self.after(2_000_000, self.nodes[source].put, PeerDown(peer=peer))
 
     def join(self, one: int, other: int) -> None:
-        """Mend a link that was cut."""
+        """Heal a link that was cut."""
         self.network.uncut(one, other)
         self.network.uncut(other, one)
         self.connect(self.nodes[one], self.nodes[other])

@@ -26,13 +26,13 @@ from tests.levels import LOADS
 SHARE_MIN: Final = 0.02
 SHOWN: Final = 20
 UNCOUNTED: Final = {
-    "AtMostOnce.finished": "the first condition is the breach, and the last one excuses it",
-    "DurableEntries.holds": "the first condition is the breach, and the last one excuses it",
-    "RegisteredForEver._answer": "the second condition is the breach, and the last one excuses it",
+    "AtMostOnce.finished": "the first condition is the breach, and the last one permits it",
+    "DurableEntries.holds": "the first condition is the breach, and the last one permits it",
+    "RegisteredForEver._answer": "the second condition is the breach, and the last one permits it",
     "SpentSlots._check": "the loop has no turn unless a slot is above the owner's disk",
     "LeasedOrder.applied": "the loop has no turn unless a write has passed another",
 }
-"""Methods with a last condition that sound code hardly reaches, although they judge often."""
+"""Methods with a last condition that correct code hardly reaches, although they judge often."""
 
 _reached: set[str] = set()
 

@@ -1,4 +1,4 @@
-"""A failing seed becomes a scenario file: taped, played by hand, reduced, written; and the file replays."""
+"""A failing seed becomes a scenario file: recorded, played by hand, reduced, written; and the file replays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`simulate`: a sound machine comes through, and what is wrong with others is found and can be replayed."""
+"""`simulate`: a correct machine comes through, and what is wrong with others is found and can be replayed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Certificates for tests: sound ones, and each kind of unusable one."""
+"""Certificates for tests: valid ones, and each kind of unusable one."""
 
 from __future__ import annotations
 

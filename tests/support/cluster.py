@@ -25,7 +25,8 @@ Cluster = VirtualCluster[Any]
 DELAY_US = 20_000
 SYNC_US = 1_000
 ROUND_US = 2 * DELAY_US + 3 * SYNC_US
-"""A lone proposal: the own record, the way there, the peer's record, the way back, and the record of the decision."""
+"""A lone proposal: the proposer's record, the way there, the peer's record, the way back, and the record of the
+decision."""
 
 
 def draw_order_from(seed: int) -> None:
@@ -124,7 +125,7 @@ class Outcomes:
 
 
 class AtStep(trio.abc.Instrument):
-    """Strikes behind the `step`-th step of any task."""
+    """Injects a fault after the `step`-th step of any task."""
 
     def __init__(self, step: int, inject: Callable[[], None]) -> None:
         self.injected = False

@@ -1,4 +1,4 @@
-"""Real processes: the command line, programs that run beside a test, and a machine with a network of its own."""
+"""Real processes: the command line, programs that run alongside a test, and a machine with a network of its own."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ class Fault:
     kind: str = ""
     """A call and a file, such as `sync log`. An empty one stands for all calls."""
     call: str = ""
-    """The call that it has struck."""
+    """The call that it has hit."""
 
 
 class Disk:
@@ -216,7 +216,7 @@ class Disk:
                 return -error.errno
 
     def _fault(self, call: str, name: str) -> str | None:
-        """Return the fault that strikes this call, if any. Of the many writes before one sync only a few count."""
+        """Return the fault that hits this call, if any. Of the many writes before one sync only a few count."""
         self._repeats[name] = repeats = self._repeats[name] + 1 if call == "write" else 0
         injection = self.injection
         if injection is None or injection.call or injection.kind not in ("", f"{call} {name}") or self.is_dead:

@@ -1,7 +1,7 @@
 """The sweep of a real data directory: `python -m tests.sweep.rounds DIR SEED TIMES`, with `intercept.c` preloaded.
 
-One directory lives through several rounds. In each, the store takes write batches until a fault strikes a system call.
-It then goes on, closes or crashes. The disk may damage a file. Two starts are struck too, and the next must find all
+One directory lives through several rounds. In each, the store takes write batches until a fault hits a system call.
+It then goes on, closes or crashes. The disk may damage a file. Two starts are hit too, and the next must find all
 that was acknowledged. Each of these steps is a dimension, and the rounds go on until all pairs of them have met.
 The threads of the store are real, so a seed does not fix their order. A failure prints what happened.
 """
@@ -107,7 +107,7 @@ class Life:
             self.stop("power cut")
 
     def work(self, case: dict, injection: Fault | None) -> None:
-        """Write groups of batches until the strike has come, and the store has coped with it."""
+        """Write groups of batches until the fault has come, and the store has coped with it."""
         self.disk.injection = injection
         for group in range(20):
             with self.disk.slow({"slow log": "log", "slow table": "data.mdb"}.get(case["pace"])):
@@ -299,12 +299,12 @@ class Life:
 
 
 class Sweep:
-    """Strikes the first call of a kind, the next time the second, and so on, until there is none."""
+    """Hits the first call of a kind, the next time the second, and so on, until there is none."""
 
     def __init__(self, root: Path, seed: int) -> None:
         self.trace_lines: list[str] = []
         self.calls: dict[tuple[str, str], int] = {}
-        """How many calls were struck, for each step and fault whose sweep has come to its end."""
+        """How many calls were hit, for each step and fault whose sweep has come to its end."""
         self._root, self._rng = root, Random(seed)
         self._numbers = Counter[tuple[str, str]]()
         self._life: Life | None = None
@@ -360,7 +360,7 @@ class Sweep:
         return [fault for fault in FAULTS if (step, fault) not in self.calls]
 
     def first_start(self, fault: str) -> None:
-        """Begin a new directory, whose first start is struck."""
+        """Begin a new directory, whose first start is hit."""
         note_progress()
         self.end()
         self._life = Life(self._root, self._rng, self.trace_lines)

@@ -64,7 +64,7 @@ RUNS = (COMMANDS | READS).map(lambda commands: PURE.pack_commands(SECRET, comman
 
 @st.composite
 def hostile(draw: st.DrawFn) -> bytes:
-    """Sound runs with a few bytes changed, most often in the header or the entries; cut, extended, or noise."""
+    """Valid runs with a few bytes changed, most often in the header or the entries; cut, extended, or noise."""
     run = bytearray(draw(RUNS))
     for _ in range(draw(st.integers(0, 3))):
         last = min(len(run), PACKED_HEADER.size + 3 * ENTRY.size) if draw(st.booleans()) else len(run)

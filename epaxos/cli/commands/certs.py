@@ -137,7 +137,7 @@ def renew(authority: Authority, days: int, hosts: Sequence[str]) -> str:
 @certs.command("new-ca")
 @_on_files
 def new_ca(authority: Authority) -> str:
-    """Begin to replace the CA: trust a new one beside the old one. `renew` and `drop-old-ca` follow.
+    """Begin to replace the CA: trust a new one alongside the old one. `renew` and `drop-old-ca` follow.
 
     Example: epaxos certs new-ca
     """

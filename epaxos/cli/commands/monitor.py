@@ -58,7 +58,7 @@ def health(
 @client_options
 @json_option
 def top(once: bool, config_path: str, overrides: Sequence[str], as_json: bool) -> int:
-    """Show all replicas live: rate, latency beside its optimum, fast path, round trips, lag, disk and memory.
+    """Show all replicas live: rate, latency compared with its optimum, fast path, round trips, lag, disk and memory.
 
     Rate and latency are those of a replica's own clients in the last 5 s. The optimum is one round trip to its nearest
     majority. A narrow terminal shows fewer columns. Press q to quit.

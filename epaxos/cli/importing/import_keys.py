@@ -1,7 +1,8 @@
 """`epaxos import`: copy the keys of a Redis server into a running cluster, and compare both.
 
 One pass over the source copies, and a second one compares. A dry run is the second pass alone, in which a missing key
-is no fault. A last pass, over the cluster, finds keys that the source does not have. No pass keeps a list of the keys.
+is not a fault. A last pass, over the cluster, finds keys that the source does not have. No pass keeps a list of the
+keys.
 
 Most keys are short strings. The two commands that ask for the head and the expiry time of a key tell all about those,
 and SET or MSET writes them. `KeyWriter` and `import_large.py` write the others, each whole or not at all.
@@ -84,7 +85,7 @@ class Choices(NamedTuple):
 
 
 class _Found(NamedTuple):
-    """A key of the source that is no short string."""
+    """A key of the source that is not a short string."""
 
     key: bytes
     expiry_ms: int
@@ -425,7 +426,7 @@ class KeyImport(KeyWriter):
 
 
 async def _heads(server: Connection, keys: list[bytes]) -> tuple[list[Any], list[Any]]:
-    """Return the first bytes of each key, or an error if it is no string, and then the expiry time of each."""
+    """Return the first bytes of each key, or an error if it is not a string, and then the expiry time of each."""
     replies = await server.pipeline([form % (len(key), key) for key in keys for form in (_HEAD, _EXPIRY)])
     return replies[::2], replies[1::2]
 
@@ -456,7 +457,7 @@ async def _info(server: Connection) -> dict[str, str]:
 
 
 async def _enter(server: Connection, source: Source) -> dict[str, str]:
-    """Log in, select the database, and return the INFO of the server. Raises ConfigError if it is no source."""
+    """Log in, select the database, and return the INFO of the server. Raises ConfigError if it is not a source."""
     if source.login:
         await server.log_in(*source.login)
     info = await _info(server)

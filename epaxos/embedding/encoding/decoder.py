@@ -58,7 +58,7 @@ class Decoder:
         self._is_exact = is_exact
         self._is_lenient = is_lenient
         self._values: list[Any] = []
-        """All values so far that are no scalars, as references number them."""
+        """All values so far that are not scalars, as references number them."""
         self.has_misfits = False
         """True once a `StoredValue` was made."""
 

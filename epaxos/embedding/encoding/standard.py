@@ -1,6 +1,6 @@
 """Converters for the IP addresses, URLs and secrets that a program's annotations name.
 
-They are no built-in forms, so they are among `Codec.names`: a call with one is refused while a voter cannot read it.
+They are not built-in forms, so they are among `Codec.names`: a call with one is refused while a voter cannot read it.
 Signatures and stored annotations omit them, so that an upgrade of epaxos does not look like a change of the class.
 """
 

@@ -22,7 +22,7 @@ from epaxos.peers.report import Report
 STALL_S: Final = 5.0
 """A stop gives up after this time without progress, plus the time that it has taken so far: peers may be slower."""
 RECONNECT_S: Final = 3.0
-"""The time that a voter gets to link again, beside that of its load."""
+"""The time that a voter gets to link again, besides that of its load."""
 FETCH_S: Final = 10.0
 """The wait for a snapshot from after a call of another release, while a majority runs and can take none."""
 AGAIN_S: Final = 1.0
@@ -85,7 +85,7 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[Event, Stage]]] = {
 
 
 class Ask(Enum):
-    """The commands that a deploy submits, beside the switch."""
+    """The commands that a deploy submits, besides the switch."""
 
     CHECKPOINT = auto()
     BARRIER = auto()
@@ -198,7 +198,7 @@ class Deploy:
         self._pressed: tuple[int, bool] | None = None
         """`Facts.newest` and `Facts.is_writing` at the last step that hurried.
 
-        A later awaited checkpoint is no progress. Suppose that VA can take no snapshot, and CA stops. CA awaits each
+        A later awaited checkpoint is not progress. Suppose that VA can take no snapshot, and CA stops. CA awaits each
         new snapshot of its own, so the two would make a checkpoint and a snapshot in every round trip.
         """
 

@@ -4,7 +4,7 @@ A batch costs every replica several turns and a sync, whatever its size. Suppose
 millisecond. Messages then wait for processors, and a decision for which the links need 100 ms takes 200. With a batch
 every 30 ms, a command waits 15 ms for its batch, and the decision takes little more than 100 again.
 
-The gap grows with two things, and neither needs a baseline that slow disks, loss or a new route could spoil:
+The gap grows with two things, and neither needs a baseline that slow disks, loss or a new route could distort:
 
 - The *load*: this replica's undecided batches. That bounds the work which one site causes at the others.
 - The *lag*: how late its timers fire. That tells a busy processor from a long link.
@@ -25,7 +25,7 @@ LAGS: Final = 20
 GAP_MAX_US: Final = 125_000
 """A longer gap saves hardly any CPU time. Behind a bulk load, decisions take seconds, and so would the wait."""
 ON_TIME_US: Final = 750
-"""This much of a timer's delay is no lag. Even an idle system wakes a process only at whole milliseconds."""
+"""This much of a timer's delay is not lag. Even an idle system wakes a process only at whole milliseconds."""
 LAG_TIMERS: Final = 8
 """The lag is a running mean of about so many timers."""
 AHEAD_US: Final = 10_000

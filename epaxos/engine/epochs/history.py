@@ -3,7 +3,7 @@
 An *epoch* is a period with one protocol and one set of voters, and a *Stop* is the command that ends it. An *SCC* is a
 group of commands that execute together. A voter's batches are in the records of its protocol. Those that a replica has
 *pulled*, that is, copied from a peer's log, are in records of the engine. A *checkpoint* is a command after which
-replicas take a snapshot. Its *base* is what a voter needs beside that snapshot to vote again.
+replicas take a snapshot. Its *base* is what a voter needs besides that snapshot to vote again.
 
 `Reconfiguration` moves the `EpochLog` from epoch to epoch, and the other parts read the present epoch from it. SCCs are
 numbered through all epochs, so the number of an SCC identifies its epoch. An epoch's records stay until compaction has

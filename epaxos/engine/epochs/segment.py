@@ -26,7 +26,7 @@ from epaxos.protocols.interface import Order
 
 
 class Base(NamedTuple):
-    """The data that a voter needs beside the state to continue from a checkpoint. Learners store it to pass it on.
+    """The data that a voter needs besides the state to continue from a checkpoint. Learners store it to pass it on.
 
     Say that the learner D becomes a voter, and is then the only replica from which C can fetch a snapshot. Without
     `memory`, C's votes would omit the conflicts with all that the snapshot replaces.

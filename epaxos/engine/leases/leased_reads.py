@@ -40,7 +40,7 @@ RETRY_ROUNDS_MAX: Final = 16
 """The most submissions of a connection that one turn answers by a retry. Each costs a copy of the rest of its batch."""
 
 _OTHER, _HELD, _LOCAL = range(3)
-"""The verdicts on a command: it is no read of held keys; it is one, and cannot be answered now; it can be."""
+"""The verdicts on a command: it is not a read of held keys; it is one, and cannot be answered now; it can be."""
 _IS_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\0\0\1")
 _IS_NOT_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\1\1\0")
 
@@ -178,8 +178,8 @@ class LeasedReads:
         """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
 
         A command that names the empty key, or one key twice in a row, is never local. Clients probe a replica with such
-        reads, and a local answer would hide a hung disk. A transaction is no probe, although its first entry repeats a
-        key: that entry has another operation.
+        reads, and a local answer would hide a hung disk. A transaction is not a probe, although its first entry repeats
+        a key: that entry has another operation.
 
         Two kinds of operations are left to the queue: it rejects those that are newer than the cluster version, and
         holds those that need the cluster time until that is known.

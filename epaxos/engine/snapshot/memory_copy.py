@@ -28,7 +28,7 @@ class MemoryCopy:
 
     @property
     def is_ready(self) -> bool:
-        """False while the machine's database has yet to commit the state. That needs the own disk, and no quorum."""
+        """False while the machine's database has yet to commit the state. That needs only this replica's disk."""
         return self._cutting is None or self._applier.unviewed is None
 
     def parts(self) -> Iterator[bytes]:

@@ -91,5 +91,5 @@ def checksum(index: int, part: bytes) -> int:
 
 
 def seal(manifest: bytes, memory: bytes) -> bytes:
-    """Return the hash of the data that a transfer carries beside the state: the manifest, and `Protocol.memory`."""
+    """Return the hash of the data that a transfer carries besides the state: the manifest, and `Protocol.memory`."""
     return hashlib.sha256(manifest + memory).digest()[:SEAL_BYTES]

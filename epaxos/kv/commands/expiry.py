@@ -42,7 +42,7 @@ CLOCKS: Final = {
 
 
 def invalid(name: bytes) -> Refusal:
-    """Return the refusal for a number that is no expiry time of a key."""
+    """Return the refusal for a number that is not an expiry time of a key."""
     return refuse(b"invalid expire time in '%b' command" % name)
 
 

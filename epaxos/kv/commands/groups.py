@@ -1,6 +1,7 @@
 """Operations on the groups of a stream: their consumers share its entries.
 
-All times are those of the batches. Reading for a group is a write. As in Redis, it is no change of the key for WATCH.
+All times are those of the batches. Reading for a group is a write. As in Redis, it is not a change of the key for
+WATCH.
 """
 
 from __future__ import annotations

@@ -250,7 +250,7 @@ def lmove(call: Call) -> bytes:
 
 @operation(0xA3, 2, keys=2, grows=True, since=2)
 def lmove_again(call: Call) -> bytes:
-    """LMOVE for a client that waits: a value of another type at the source is no element."""
+    """LMOVE for a client that waits: a value of another type at the source is not an element."""
     return lmove(call) if isinstance(call.store.values.get(call.key), List) else replies.NIL
 
 

@@ -206,7 +206,7 @@ class Spec(NamedTuple):
     typed: bool = False
     """True if the reply has a type of its own in RESP3."""
     subcommands: tuple[Subcommand, ...] = ()
-    """The possible second words beside HELP, if the command has any."""
+    """The possible second words besides HELP, if the command has any."""
     touches: str = "nothing"
     """The footprint of a `LOCAL` command in words, for those that `transaction.py` and `sessions.py` replicate."""
 

@@ -1,7 +1,7 @@
 """The bounds on the work, the reply and the new data of a command, from cluster version 3 on.
 
 A command charges before it builds a reply or changes anything. The counts follow from the state and the batch, so all
-replicas refuse the same writes. That is why the bounds are no settings, and why a change needs a new cluster version.
+replicas refuse the same writes. That is why the bounds are not settings, and why a change needs a new cluster version.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Budget:
         self.reply_bytes -= size
 
     def reply(self, args: W, frames: int = 1) -> W:
-        """Charge for words in the reply and return them. More `frames` stand for the numbers beside each word."""
+        """Charge for words in the reply and return them. More `frames` stand for the numbers besides each word."""
         self.work(len(args))
         self.send(sum(map(len, args)) + FRAME_BYTES * frames * len(args))
         return args

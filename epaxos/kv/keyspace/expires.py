@@ -1,6 +1,6 @@
 """The expiry times of keys, with a calendar of what has expired and no command has touched since.
 
-The calendar is no part of the replicated state. It tells a replica which keys to propose for removal. This is the
+The calendar is not part of the replicated state. It tells a replica which keys to propose for removal. This is the
 pure-Python fallback of `ext/expires.pxi`.
 """
 

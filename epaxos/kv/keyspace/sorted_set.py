@@ -125,7 +125,7 @@ class SortedSet:
         return gone
 
     def _rebalance(self, at: int) -> None:
-        """Bring the block at this place back to a sound length."""
+        """Bring the block at this place back to a permitted length."""
         if len(self._blocks[at]) < LEAST and len(self._blocks) > 1:
             at = max(at - 1, 0)
             self._own(at).extend(self._blocks.pop(at + 1))

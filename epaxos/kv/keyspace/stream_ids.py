@@ -84,7 +84,7 @@ def _excludes(text: bytes) -> bool:
 
 
 def invalid() -> Refusal:
-    """Return the refusal for a text that is no id."""
+    """Return the refusal for a text that is not an id."""
     return refuse(b"Invalid stream ID specified as stream command argument")
 
 

@@ -52,7 +52,7 @@ CELLS: Final = 2
 """The places in a frame. The variables follow the cells."""
 
 _CALL_STEPS: Final = 4
-"""The work of calling a function, or of making a table, beside that of its parts."""
+"""The work of calling a function, or of making a table, besides that of its parts."""
 _CLOSURE_STEPS: Final = 12
 """The memory of a new function, in steps."""
 _HEIGHT_A_LEVEL: Final = 4

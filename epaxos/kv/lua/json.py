@@ -144,7 +144,7 @@ class _Reader:
         self._at = 0
 
     def sign(self) -> bytes:
-        """Return the next character that is no space, or nothing at the end."""
+        """Return the next character that is not a space, or nothing at the end."""
         found = _SPACE.match(self._text, self._at)
         assert found is not None
         self._at = found.end()

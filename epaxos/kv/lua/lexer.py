@@ -54,7 +54,7 @@ class Token(NamedTuple):
 
 
 class Malformed(Exception):
-    """The source is no Lua."""
+    """The source is not Lua."""
 
     def __init__(self, line: int, why: bytes, near: bytes | None = None) -> None:
         """`line` is 0 for a fault of the script as a whole."""

@@ -397,7 +397,7 @@ def _length(operand: Evaluator, site: Site) -> Evaluator:
 
 
 def equals_constant(left: Evaluator, right: Value, *, is_equal: bool) -> Evaluator:
-    """Return `left == right` or `left ~= right` for a constant, which is no table."""
+    """Return `left == right` or `left ~= right` for a constant, which is not a table."""
     kind = type(right)
 
     def equals(f: Frame) -> bool:

@@ -42,7 +42,7 @@ class Scripts:
     """Compiled scripts. Those that were used last are kept."""
 
     def __init__(self, more: Mapping[bytes, Value], places: Places, kept_bytes: int, rules: Rules = CURRENT) -> None:
-        """`more` are global variables beside those of Lua, `places` are for `names_its_keys`. The kept scripts take
+        """`more` are global variables besides those of Lua, `places` are for `names_its_keys`. The kept scripts take
         about `kept_bytes` of memory."""
         self.rules = rules
         self._globals = library(more)

@@ -405,7 +405,7 @@ def _compare(run: Run, event: bytes, a: Value, b: Value) -> bool:
 
 
 def concat(run: Run, a: Value, b: Value) -> Value:
-    """Return `a .. b`. Raises LuaError if one of them is no string."""
+    """Return `a .. b`. Raises LuaError if one of them is not a string."""
     left, right = to_string(a), to_string(b)
     if left is None or right is None:
         handler = metamethod(a, b"__concat") or metamethod(b, b"__concat")
@@ -437,7 +437,7 @@ _OPERATORS: Final[dict[bytes, Callable[[float, float], float]]] = {
 
 
 def arithmetic(run: Run, event: bytes, a: Value, b: Value) -> Value:
-    """Return the result of an arithmetic operator. Raises LuaError if an operand is no number."""
+    """Return the result of an arithmetic operator. Raises LuaError if an operand is not a number."""
     run.surcharge(CONVERSION_STEPS)
     left, right = to_number(a), to_number(b)
     if left is not None and right is not None:

@@ -36,7 +36,7 @@ _LIMITS: Final = {
 """The limits of commands. They are those of the format, since replicas may be configured differently."""
 
 _CALL_STEPS: Final = 20
-"""The work of a command beside what depends on sizes."""
+"""The work of a command besides what depends on sizes."""
 _ELEMENT_STEPS: Final = 2
 """The steps of a script for one of a command's budget, which is about an element."""
 _WORD_STEPS: Final = 6
@@ -161,7 +161,7 @@ def sha1(text: bytes) -> bytes:
 
 
 def to_word(value: Value) -> bytes | None:
-    """Return an argument of a command as Redis writes it, or None if it is no string or number."""
+    """Return an argument of a command as Redis writes it, or None if it is not a string or number."""
     if type(value) is bytes:
         return value
     if type(value) is not float:

@@ -4,7 +4,7 @@ Each attempt to take an element is an ordinary command. The first one follows th
 If it finds nothing, the client waits until a key changes at this replica, and the next attempt follows.
 
 - The replica tells of changes from before the first attempt on, so none is missed.
-- A key with n elements has n attempts under way at most, beside first ones. So one push does not wake all clients.
+- A key with n elements has n attempts under way at most, besides first ones. So one push does not wake all clients.
 - An element goes to the client that has waited longest for it, whichever attempt has found it. If no client waits any
   more, it is pushed back.
 - A client whose time is up gets its empty reply when no attempt is under way for it, and one has found nothing.

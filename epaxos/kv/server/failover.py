@@ -44,7 +44,7 @@ class Failover:
         self._guests: dict[str, int] = {}
         """Each site for which this replica stands in -> since when its clients may have come."""
         self._ended: deque[tuple[int, int]] = deque()
-        """The first and the last time at which clients may have come, for each site that is no guest any more."""
+        """The first and the last time at which clients may have come, for each site that is not a guest any more."""
         self._leaving: set[Connection] = set()
 
     async def run(self) -> None:

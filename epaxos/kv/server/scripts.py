@@ -170,7 +170,7 @@ class Scripts:
         stale: bool = False,
         user: UserConfig | None = None,
     ) -> Command | Refused | None:
-        """Return the command to be replicated or the reply, or None if this is no command of scripts.
+        """Return the command to be replicated or the reply, or None if this is not a command of scripts.
 
         `queued` collects the scripts that an open transaction caches. With `stale`, this replica answers reads alone.
         """

@@ -67,9 +67,9 @@ class Sites:
         self._peers: dict[str, Peer] = {}
         """The voters by name."""
         self._chosen: dict[str, str] = {}
-        """Each site -> the name of its replica at the last look, if that was no guess."""
+        """Each site -> the name of its replica at the last look, if that was not a guess."""
         self._announced: dict[str, Voter] = {}
-        """Each site -> the last answer that was no guess, however long ago."""
+        """Each site -> the last answer that was not a guess, however long ago."""
         self._healthy_since_s: dict[str, float] = {}
         self._known_s: dict[str, float] = {}
         """Each voter -> the last time at which this replica knew whether it is healthy."""

@@ -2,8 +2,8 @@
 
 A batch is *contended* if other sites use its keys at the same time. It is then *scheduled*: all replicas order it at
 one agreed time, and it waits for the farthest member of the fixed quorum. The other batches of an *outside replica*,
-which is no member, need the agreement of f members, where f is the number of crashes that the cluster survives (K5). So
-a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
+which is not a member, need the agreement of f members, where f is the number of crashes that the cluster survives (K5).
+So a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
 
 One replica chooses, so that requests do not compete: the connected voter with the lowest number (*lane*). It collects
 all round trips in a *survey*, and asks for a new epoch if another fixed quorum is better. That delays all commands, so
@@ -179,7 +179,7 @@ class Chooser:
     def _is_bootstrapping(self) -> bool:
         """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command.
 
-        All voters must be well, so that the choice sees every site. The own entry is then the only 0 of the row.
+        All voters must be well, so that the choice sees every site. This replica's entry is then the only 0 of the row.
         """
         state, seen = self.state, self._contention.seen
         if not self._is_new or state.now.version < BOOTSTRAP_SINCE:

@@ -131,7 +131,7 @@ NO_SUMMARY: Final = Summary()
 
 
 def load_summary(log: LogView) -> Summary:
-    """Return the summary on disk. Without a sound one, a start reads the entries themselves."""
+    """Return the summary on disk. Without an intact one, a start reads the entries themselves."""
     try:
         value = log.get(SUMMARY_KEY)
     except SpoiledRecord:

@@ -17,7 +17,7 @@ from epaxos.protocols.interface import NEVER
 from epaxos.protocols.leader.entries import Entry
 
 ENTRY_BYTES: Final = 128
-"""The cost of an entry beside its batch. It bounds the number of tiny entries."""
+"""The cost of an entry besides its batch. It bounds the number of tiny entries."""
 
 
 def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tuple[int, Entry, bool]]:

@@ -42,7 +42,7 @@ class Reads:
         self.state = state
         self.lead = lead
         self.open: dict[BatchNumber, int] = {}
-        """The own reads without an index, oldest first, each with the monotonic time of its request, or 0."""
+        """This replica's reads without an index, oldest first, each with the monotonic time of its request, or 0."""
         self._waiting: list[BatchNumber] = []
         """At the leader: the reads that wait for the next round to begin."""
         self._rounds: deque[_Round] = deque()

@@ -135,7 +135,7 @@ class Elect(BallotElection):
         self._since_us = self.state.now.mono_us
 
     def _count(self) -> None:
-        """Once an election quorum has reported, save the own promise. The campaign is won when that is durable.
+        """Once an election quorum has reported, save its own promise. The campaign is won when that is durable.
 
         Only an election quorum is sure to include a voter of every chosen value. Say that five voters commit with two
         and elect with four. A and B have chosen a write. The majority C, D and E knows nothing of it, and would
@@ -149,7 +149,7 @@ class Elect(BallotElection):
     def wins(self) -> bool:
         """Return whether the campaign is won. If so, vote in the new ballot for every value that may be chosen.
 
-        That is the highest vote of each slot, the own ones included. A slot without any cannot be chosen. It gets a
+        That is the highest vote of each slot, including this replica's. A slot without any cannot be chosen. It gets a
         NOP, since slots are decided in order and all later ones would wait for it.
         """
         state, decrees = self.state, self._decrees
@@ -231,7 +231,8 @@ class Elect(BallotElection):
         """
         ballot, first = message.ballot, message.first
         self.follow(ballot)
-        # Only progress puts off the own campaign. A proposer that hears no answers would otherwise put it off for ever.
+        # Only progress puts off this replica's campaign. A proposer that hears no answers would otherwise put it off
+        # for ever.
         if (ballot, message.heard) > self._progress:
             self._progress = ballot, message.heard
             self._rest()

@@ -133,7 +133,7 @@ class Elect(BallotElection):
             self._begin(view)
 
     def _begin(self, view: int) -> None:
-        """Leave all earlier views, and send the own log to the new primary.
+        """Leave all earlier views, and send this replica's log to the new primary.
 
         DoViewChange waits for the view to be durable. Say that B sends its log to the new primary C, and forgets the
         view in a power cut. B could then help the old primary A to commit a write that is not in the log which C has

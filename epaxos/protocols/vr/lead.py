@@ -2,7 +2,7 @@
 
 The primary is the leader of a *view*, and the backups are its followers. A backup is *normal* once its disk has the
 whole log with which the view began. Until then it gets StartView again with each heartbeat, since that may be lost. A
-Commit of round 0 is no heartbeat: it only announces a commit.
+Commit of round 0 is not a heartbeat: it only announces a commit.
 
 No message waits for the primary's disk (`NOTHING`). The view was durable before it started, and the primary counts its
 own copy only once that is durable.

@@ -78,12 +78,12 @@ class Elect(BallotElection):
         self._ask_all()
 
     def on_notification(self, peer: ReplicaId, message: Notification) -> None:
-        """Adopt a better vote or a later round, and answer a worse vote with the own one, so that all come to agree.
+        """Adopt a better vote or a later round, and answer a worse vote with this replica's, so that all come to agree.
 
         Votes are ignored while a leader is heard, or one replica with a broken link could depose a leader that works.
         A candidate ignores them too, since late ones would end its discovery.
 
-        A dead replica may have the best history. So each round starts from the own vote, and a replica that begins to
+        A dead replica may have the best history. So each round starts from its own vote, and a replica that begins to
         look takes a round in which it has not voted yet.
         """
         state = self.state

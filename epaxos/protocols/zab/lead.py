@@ -127,7 +127,7 @@ class Lead(HistoryLeadership):
         """Send a proposal, or else the commit counter. NewLeader follows the last entry of the initial history.
 
         Diff, Trunc, Snap and NewLeader may be lost, so each heartbeat repeats the one that a follower waits for. Round
-        0 is no heartbeat: it only announces a commit.
+        0 is not a heartbeat: it only announces a commit.
         """
         state, epoch, commit = self.state, self.state.term, self.state.commit
         if entry is not None:

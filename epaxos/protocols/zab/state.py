@@ -39,7 +39,7 @@ class State(History):
         return self.synced, *self.zxid
 
     def enter(self, term: int) -> None:
-        """Accept a later epoch. Its leader may lack the end of this history, so that is no known prefix any more."""
+        """Accept a later epoch. Its leader may lack the end of this history, so that is not a known prefix any more."""
         super().enter(term)
         self.is_prefix, self.reports = False, {}
 

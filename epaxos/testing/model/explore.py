@@ -5,8 +5,8 @@ local state, the set of everything it has sent, and how often it has submitted, 
 no network: what was sent is in flight. So the set of visited worlds is exact, and holds one integer for each.
 
 **Cost.** What a message of the history h' may do to the history h is looked up once for each pair (h, what h' sent). A
-step that leaves the history as it was (such as a duplicate) is no transition. Invariants of steps are checked when the
-step is made, invariants of worlds once for each combination of sent sets.
+step that leaves the history as it was (such as a duplicate) is not a transition. Invariants of steps are checked when
+the step is made, invariants of worlds once for each combination of sent sets.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Faults that strike in the middle of a command."""
+"""Faults that are injected in the middle of a command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from epaxos.testing.operations.world import World
 
 
 class _Accident(trio.abc.Instrument):
-    """Strikes after a number of steps of any tasks, or earlier, at a write of a configuration."""
+    """Injects a fault after a number of steps of any tasks, or earlier, at a write of a configuration."""
 
     def __init__(self, world: World, commands: Sequence[Process]) -> None:
         self._world = world

@@ -1,4 +1,4 @@
-"""The end of a seed. Once all faults are mended, the data must be whole, and everything that is on must work again."""
+"""The end of a seed. Once all faults are healed, the data must be whole, and everything that is on must work again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from epaxos.testing.operations.world import PASSWORD, WITHIN_S, Feature, World
 from epaxos.testing.virtual.links import disagreements
 
 AGE_MAX_MS: Final = 3_000
-"""The age of a stale read in a sound cluster is about a second."""
+"""The age of a stale read in a healthy cluster is about a second."""
 _BURSTS: Final = 18
 _BURST_COMMANDS: Final = 20
 

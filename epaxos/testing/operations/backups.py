@@ -46,7 +46,7 @@ async def back_up(world: World) -> None:
         world.backups.append((path, items))
         cluster.backup = path
     elif is_due or command.code == EXIT_DONE:
-        raise Violation(f"a sound cluster gives no backup: {command.last_words}")
+        raise Violation(f"a healthy cluster gives no backup: {command.last_words}")
     if host and command.code == EXIT_DONE and (status := await world.status(host)):
         is_outvoted = status["clock_ahead_us"] is not None and len(status["voters"]) >= 3
         if is_outvoted and status["backup_at_s"] > time.time_ns() / 1e9 + 2:
@@ -107,12 +107,12 @@ async def recover(world: World, hosts: Sequence[Host], wrong: Sequence[Path] = (
     is_due = not (wrong or is_damaged) and cluster.has_quorum(hosts, needs_state=False)
     if command.code != EXIT_DONE:
         if is_due:
-            raise Violation(f"recover refuses a quorum of sound directories: {command.last_words}")
+            raise Violation(f"recover refuses a quorum of intact directories: {command.last_words}")
         return
     report, items = command.result, await _items(world, path)
     world.tell(f"  {len(items)} items, quorum: {report['quorum']}, complete: {report['complete']}")
     if is_due and not report["complete"]:
-        raise Violation("recover calls a quorum of sound directories incomplete")
+        raise Violation("recover calls a quorum of intact directories incomplete")
     has_old_copy = any(each in world.old_copies for each in wrong)  # it shows only if a survivor has seen more
     if report["complete"] and not has_old_copy:
         cluster.ledger.check("a recovery that is called complete", items, due, is_ordered=report["quorum"])

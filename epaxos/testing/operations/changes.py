@@ -75,7 +75,7 @@ async def switch(world: World) -> None:
 
 
 async def race(world: World) -> None:
-    """Let two operators change a sound cluster at once. The outcomes must be those of one order or the other."""
+    """Let two operators change a healthy cluster at once. The outcomes must be those of one order or the other."""
     cluster, rng = world.cluster, world.rng
     if not world.is_healthy:
         return
@@ -189,7 +189,7 @@ async def _change(
         wait = _DUE_WAIT if is_due and learners else ()
         command = await _command(world, plan, (*words, *wait), has_accident=has_accident)
         if is_due and command.code != EXIT_DONE:
-            raise Violation(f"a sound cluster does not make a sound change: {plan}: {command.last_words}")
+            raise Violation(f"a healthy cluster does not make a valid change: {plan}: {command.last_words}")
         if served:
             await world.must(world.server, f"a change has stopped the cluster: {plan}, with exit code {command.code}")
         if command.code == EXIT_DONE:

@@ -71,7 +71,7 @@ Table = dict[str, tuple[str, ...]]
 
 @dataclass(eq=False)
 class Cluster:
-    """One cluster, from its founding or its restore on."""
+    """One cluster, from its bootstrap or its restore on."""
 
     ledger: Ledger
     hosts: list[Host]
@@ -89,7 +89,7 @@ class Cluster:
     backup: Path | None = None
     """The last backup that was taken from it."""
     shelf: Shelf | None = None
-    """The keys beside the ledger, while all outcomes are known."""
+    """The keys besides the ledger, while all outcomes are known."""
 
     def begin(self, protocol: str) -> None:
         """Take note that all its hosts vote."""

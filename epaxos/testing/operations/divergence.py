@@ -22,7 +22,7 @@ async def damage(world: World) -> None:
     if not world.is_healthy or len(cluster.voters) < 2 or Feature.OBJECT in world.features:
         return
     for each in cluster.voters:
-        await world.must(partial(world.writes, each), f"a voter of a sound cluster does not serve: {each}")
+        await world.must(partial(world.writes, each), f"a voter of a healthy cluster does not serve: {each}")
     host, *others = world.rng.sample(cluster.voters, len(cluster.voters))
     absent = others[:1] if len(others) == 2 and world.rng.random() < 0.5 else []
     await world.stop(*absent)

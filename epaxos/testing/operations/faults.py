@@ -61,7 +61,7 @@ def break_links(world: World, host: Host) -> None:
 
 
 def lose_ends(world: World, host: Host) -> None:
-    """Let one end of a host's connections lose them. The other end keeps them until it notices, or until the mend."""
+    """Make a host's connections half-open. The other end keeps them until it notices, or until the fault heals."""
     for other in [each for each in world.cluster.hosts if each is not host]:
         paths = world.rng.sample([world.network.path(host, other), world.network.path(other, host)], k=2)
         calls = [call for path in paths[: world.rng.randint(1, 2)] for call in path.calls[-1:]]
@@ -91,7 +91,7 @@ FAULTS = (fill_disk, hang_disk, fill_memory, set_clock, break_links, lose_ends, 
 
 
 async def fault(world: World, kind: Callable[[World, Host], None]) -> None:
-    """Let a fault of this kind begin at some host. Sometimes it ends, and strikes again while the host recovers."""
+    """Let a fault of this kind begin at some host. Sometimes it ends, and recurs while the host recovers."""
     if hosts := [host for host in world.cluster.hosts if not world.troubles_of(host)]:
         kind(world, host := world.victim(hosts))
         if world.rng.random() < 0.3:

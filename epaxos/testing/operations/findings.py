@@ -25,11 +25,11 @@ _REPAIR_S: Final = 180
 
 
 async def _healthy_voter(world: World) -> Host | None:
-    """Return a voter, once all of a sound cluster serve."""
+    """Return a voter, once all of a healthy cluster serve."""
     if not world.is_healthy:
         return None
     for host in world.cluster.voters:
-        await world.must(partial(world.writes, host), f"a voter of a sound cluster does not serve: {host}")
+        await world.must(partial(world.writes, host), f"a voter of a healthy cluster does not serve: {host}")
     return world.victim(world.cluster.voters)
 
 

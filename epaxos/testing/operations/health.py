@@ -39,7 +39,7 @@ async def _contradiction(world: World) -> str:
     if world.is_healthy and all(host.is_running for host in cluster.hosts):
         if not world.is_calm and all("read lease" in fault for fault in command.result["faults"].values()):
             return ""  # a holder may take a minute to return
-        return f"health is not green in a sound cluster: {command.result}"
+        return f"health is not green in a healthy cluster: {command.result}"
     if verdict == "down":
         listed = {(each.name, each.client) for each in Config.load(FILE).replicas}
         for host in voters:

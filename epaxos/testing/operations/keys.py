@@ -133,7 +133,7 @@ async def _restore(world: World, host: Host, shelf: Shelf, saved: dict[str, Entr
     command = await world.run(*words)
     if not _has_report(command):
         if world.is_healthy:
-            raise Violation(f"a sound cluster takes no keys back: {command.last_words}")
+            raise Violation(f"a healthy cluster takes no keys back: {command.last_words}")
         return False
     report, found = command.result, await _look(client, shelf)
     if dry and _has_report(dry) and (dry.code, _counts(dry)) != (command.code, _counts(command)):

@@ -19,7 +19,7 @@ from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import Feature, World
 
 RETURN_S: Final = 120
-"""How long a holder in a sound cluster may take to read locally again."""
+"""How long a holder in a healthy cluster may take to read locally again."""
 _HAS_OR_ASKS: Final = ("leased", "idle", "expired", "not_holder")
 """The states of a replica that has a lease, has asked for one, or has not entered the epoch yet."""
 _PREFIXES: Final = ("list", "list", "", "keys", "lock")
@@ -43,7 +43,7 @@ async def change(world: World, *, is_first: bool = False) -> None:
     with accident(world, commands) if has_accident else nullcontext():
         command = await world.run("local-reads", *words, *["--dry-run"] * is_dry, on=commands.append)
     if is_due and command.code != EXIT_DONE:
-        raise Violation(f"a sound cluster does not change its local reads: {command.last_words}")
+        raise Violation(f"a healthy cluster does not change its local reads: {command.last_words}")
     if is_dry or is_refused(command):
         return
     others = [{name: held for name, held in table.items() if name != prefix} for table in cluster.tables]

@@ -1,7 +1,7 @@
 """Bad neighbours: a client or a link misbehaves at one site, and the clients of the other sites must not notice.
 
 The replica at that site gets a small memory limit, and what the neighbour makes it hold counts as its memory. Processor
-time is free in virtual time, so a slow command is no bad neighbour here.
+time is free in virtual time, so a slow command is not a bad neighbour here.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ KINDS: Final = (*_CLIENTS, *_LINKS)
 
 
 async def visit(world: World, kind: str) -> None:
-    """Let a bad neighbour of this kind loose on a sound cluster. Raises Violation if another site notices."""
+    """Let a bad neighbour of this kind loose on a healthy cluster. Raises Violation if another site notices."""
     voters = world.cluster.voters
     if Feature.OBJECT in world.features or not world.is_healthy or len(voters) < 2:
         return

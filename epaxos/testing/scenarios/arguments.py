@@ -82,7 +82,7 @@ class Words:
         letters = text.split(",")
         for letter in letters:
             if len(letter) != 1 or letter not in LETTERS[: self._n]:
-                raise ScenarioError(f"{letter!r} is no replica; there are {', '.join(LETTERS[: self._n])}")
+                raise ScenarioError(f"{letter!r} is not a replica; there are {', '.join(LETTERS[: self._n])}")
         return [LETTERS.index(letter) for letter in letters]
 
     def replica(self) -> ReplicaId:
@@ -111,14 +111,14 @@ class Words:
         word = self.take("a link, such as A->B,C")
         match = _LINK.fullmatch(word)
         if match is None:
-            raise ScenarioError(f"{word!r} is no link; write A->B, A->B,C, *->A or A->*")
+            raise ScenarioError(f"{word!r} is not a link; write A->B, A->B,C, *->A or A->*")
         return [(a, b) for a in self.replicas(match[1]) for b in self.replicas(match[2]) if a != b]
 
     def name(self) -> str:
         """Return a new name for an id."""
         word = self.take("a name")
         if NAME.fullmatch(word) is None:
-            raise ScenarioError(f"{word!r} is no name; a name is a lower-case letter, then letters, digits or _")
+            raise ScenarioError(f"{word!r} is not a name; a name is a lower-case letter, then letters, digits or _")
         if word in self._narrator.words.names or word in self._narrator.submissions:
             raise ScenarioError(f"the name {word} is taken")
         return word
@@ -131,14 +131,14 @@ class Words:
             return known[word]
         match = ID.fullmatch(word)
         if match is None or match[1] not in LETTERS[: self._n]:
-            raise ScenarioError(f"{word!r} is no id; known are {', '.join(known) or 'none'}, others are written as A.1")
+            raise ScenarioError(f"{word!r} is not an id; known: {', '.join(known) or 'none'}, write others as A.1")
         return InstanceId(0, int(match[2]), LETTERS.index(match[1]))
 
     def session(self, word: str) -> tuple[SessionId, bool]:
         """Return the session of that name, and True if it is FIFO."""
         known = self._narrator.sessions
         if word not in known:
-            raise ScenarioError(f"{word!r} is no session; there are: {', '.join(known) or 'none'}")
+            raise ScenarioError(f"{word!r} is not a session; there are: {', '.join(known) or 'none'}")
         return known[word]
 
     def command(self) -> Command:
@@ -172,7 +172,7 @@ def packed_of(text: str) -> bytes:
         packed = bytes.fromhex(text)
         check_packed(packed)
     except (ValueError, ProtocolError) as error:
-        raise ScenarioError(f"run={text} is no run: {error}") from None
+        raise ScenarioError(f"run={text} is not a run: {error}") from None
     return packed
 
 
@@ -181,7 +181,7 @@ def duration_us(text: str) -> int:
     match = _DURATION.fullmatch(text)
     us = 0 if match is None else int(match[1]) * _UNITS_US[match[2]]
     if not 0 < us <= _DAY_US:
-        raise ScenarioError(f"{text!r} is no duration up to a day; write 50us, 200ms or 5s")
+        raise ScenarioError(f"{text!r} is not a duration up to a day; write 50us, 200ms or 5s")
     return us
 
 
@@ -201,7 +201,7 @@ def fitting(narrator: Narrator, words: Words, *, once: bool = False) -> list[InF
     links = words.links()
     wanted = words.rest()
     if wanted and wanted[0] != "*" and wanted[0] not in _MESSAGES:
-        raise ScenarioError(f"{wanted[0]!r} is no message; there are {', '.join(_MESSAGES)}")
+        raise ScenarioError(f"{wanted[0]!r} is not a message; there are {', '.join(_MESSAGES)}")
     if wanted[:1] == ["*"]:
         del wanted[0]
     found = [

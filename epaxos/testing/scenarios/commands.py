@@ -626,7 +626,7 @@ def begin(words: Sequence[str]) -> Narrator:
     if "preferred" in options:
         sites = LETTERS[: settings["n"]]
         if options["preferred"] not in sites:
-            raise ScenarioError(f"preferred={options['preferred']} is no replica; there are {', '.join(sites)}")
+            raise ScenarioError(f"preferred={options['preferred']} is not a replica; there are {', '.join(sites)}")
         settings["preferred"] = sites.index(options["preferred"])
     return Narrator(protocol=protocol, **settings)
 
@@ -644,7 +644,7 @@ def act(narrator: Narrator, words: Sequence[str]) -> list[str]:
         return list(_act(narrator, verb, Words(narrator, rest, ACTION.options)))
     if verb not in VERBS:
         known = ", ".join((*VERBS, *narrator.view.actions))
-        raise ScenarioError(f"{verb!r} is no command; there are {known}")
+        raise ScenarioError(f"{verb!r} is not a command; there are {known}")
     usage, carry_out = VERBS[verb]
     reader = Words(narrator, rest, usage.options)
     try:

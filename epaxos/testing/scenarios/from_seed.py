@@ -28,7 +28,7 @@ from epaxos.testing.sim.shrinking import Shrunk
 from epaxos.testing.sim.world import KV, Play
 
 _NOT_BY_HAND: Final = (faults.DATABASE, faults.UPGRADE, faults.LARGE_STATE, faults.MEMBERS, faults.PROTOCOL)
-"""Kinds that a tape does not have: it has no databases, no padded snapshots, one release and one epoch."""
+"""Kinds that an event trace does not have: it has no databases, no padded snapshots, one release and one epoch."""
 _AT_REST: Final = frozenset(kind.name for kind in ALL if kind.at_rest)
 EVENTS_MAX: Final = 3_000_000
 """The search ends once this many events were played."""

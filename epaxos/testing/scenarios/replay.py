@@ -169,7 +169,7 @@ class Replay:
         cluster = self._cluster
         if isinstance(event, events.Deliver):
             return self._arrival(event)
-        assert not isinstance(event, events.Drop | events.Wake | events.Act | events.Line), f"no tape has {event}"
+        assert not isinstance(event, events.Drop | events.Wake | events.Act | events.Line), f"no trace has {event}"
         site = cluster.sites[event.site]
         match event:
             case events.HoldDisk(me) | events.HoldTurns(me):

@@ -31,7 +31,7 @@ def _majority(narrator: Narrator, words: Words) -> int:
 def _plan(narrator: Narrator, words: Words) -> Iterator[str]:
     protocol, word = _epaxos(narrator, words.up()), words.take("a kind")
     if word not in KINDS:
-        raise ScenarioError(f"{word!r} is no kind; there are {', '.join(KINDS)}")
+        raise ScenarioError(f"{word!r} is not a kind; there are {', '.join(KINDS)}")
     kind = KINDS.index(word)
     oq = 0 if kind == IMMEDIATE else _majority(narrator, words)
     protocol.coordinator.contention.forced = Plan(kind, oq, duration_us(words.take("a duration")) if words else 0)

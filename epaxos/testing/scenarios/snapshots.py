@@ -24,7 +24,7 @@ def damage(narrator: Narrator, words: Words) -> Iterator[str]:
 
 
 def corrupt(narrator: Narrator, words: Words) -> Iterator[str]:
-    """Damage stored records of one replica, or mend them."""
+    """Damage stored records of one replica, or repair them."""
     i, is_undone = words.replica(), words.flag("undo")
     try:
         flaw = Flaw(words.options.get("flaw", "value"))

@@ -106,7 +106,7 @@ class Amnesia:
         self._world.after(at_us, self._visit, node, lambda keys: keys.append(keys.lists[-1]))
 
     def _visit(self, node: Node, make: Callable[[Commands], Form]) -> None:
-        """Submit the command while faults strike. Other loads submit any command of theirs."""
+        """Submit the command while faults are injected. Other loads submit any command of theirs."""
         commands = self._clients.commands
         if self._world.now_us < self._world.swarm.fault_us and node.serves:
             self._clients.visit(node, form=make(commands) if isinstance(commands, Commands) else None)

@@ -1,4 +1,4 @@
-"""Faults that strike right behind certain messages and events. At random times they would seldom hit those moments."""
+"""Faults that follow certain messages and events at once. At random times they would seldom hit those moments."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Aimed:
         self._snapshot_odds = pick(rng, (0.2, 0.5)) if faults.UNCONFIRMED in kinds else 0.0
 
     def sent(self, node: Node, message: Message) -> None:
-        """Perhaps strike while a scheduled batch is in flight, so that it is half answered and must be recovered."""
+        """Perhaps inject a fault while a scheduled batch is half answered, so that the batch must be recovered."""
         if self._hot_odds and isinstance(message, PreAccept) and message.kind and chance(self._rng, self._hot_odds):
             farthest_us = max(self._cluster.swarm.delay_us[node.me])
             self._cluster.after(between(self._rng, 0, 2 * farthest_us), self._upset, node, farthest_us)

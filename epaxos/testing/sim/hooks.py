@@ -1,4 +1,4 @@
-"""What a load may bring into a run beside its commands, such as consumers of the log, or an operator who deploys."""
+"""What a load may bring into a run besides its commands, such as consumers of the log, or an operator who deploys."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ class SeedResult:
     faults: tuple[str, ...]
     """The kinds of faults that were drawn."""
     struck: dict[str, int]
-    """How often each kind struck, for those that strike."""
+    """How often each kind of fault was injected. Kinds that last for the whole run are not counted."""
     lives: int
     """The number of incarnations of all replicas."""
     turns: int

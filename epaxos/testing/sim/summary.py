@@ -1,4 +1,4 @@
-"""The summary of many seeds: how much was run, what struck, and which transitions were never made."""
+"""The summary of many seeds: how much was run, which faults were injected, and which transitions were never made."""
 
 from __future__ import annotations
 

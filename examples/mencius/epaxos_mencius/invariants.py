@@ -1,4 +1,4 @@
-"""What the simulator checks for Mencius, beside all that it checks for every protocol."""
+"""What the simulator checks for Mencius, besides all that it checks for every protocol."""
 
 from __future__ import annotations
 

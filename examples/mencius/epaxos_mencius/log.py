@@ -12,7 +12,7 @@ from epaxos.protocols.kit import NOP, Batch, Effect, InstanceId, LogView, Payloa
 CHOSEN: Final = (1 << 64) - 1
 """The ballot of a decision, which is above all others."""
 ERASED_MIN: Final = 16
-"""The compacted records that are deleted at a time, beside two for each index that has just executed."""
+"""The compacted records that are deleted at a time, besides two for each index that has just executed."""
 
 _BALLOT: Final = struct.Struct(">Q")
 _PAIR: Final = struct.Struct(">QQ")

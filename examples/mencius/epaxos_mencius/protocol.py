@@ -107,7 +107,7 @@ class Mencius(kit.Protocol):
         return effects
 
     def _follow_up(self) -> None:
-        """Do what follows from an event: take the own messages, decide, skip, revoke, and serve reads."""
+        """Do what follows from an event: take its own messages, decide, skip, revoke, and serve reads."""
         while True:
             while self._inbox:
                 message = self._inbox.popleft()

@@ -1,4 +1,4 @@
-"""The published figures are those of the raw results, and `make figures` keeps unsound ones out."""
+"""The published figures are those of the raw results, and `make figures` keeps doubtful ones out."""
 
 import shlex
 

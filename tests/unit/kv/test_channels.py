@@ -56,7 +56,7 @@ def test_the_reply_and_the_state_do_not_depend_on_who_listens(machine: Machine) 
     texts = ("set k v", "publish news a", "get k")
     assert ask(alone, *texts) == ask(heard, *texts)
     assert alone.digest() == heard.digest()
-    assert len(alone) == 1, "a channel is no key"
+    assert len(alone) == 1, "a channel is not a key"
 
 
 @both

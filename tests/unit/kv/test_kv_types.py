@@ -309,13 +309,13 @@ def test_marks_can_be_taken_away_and_have_a_bound(machine: Machine) -> None:
 @both
 def test_a_transaction_of_another_form_stops_the_machine(machine: Machine) -> None:
     kv = machine()
-    sound = exec_(ALICE, (), "set a 1", "set b 1")
-    inner = exec_command(Op.EXEC, Op.WATCH, ALICE, (), [sound])
+    valid = exec_(ALICE, (), "set a 1", "set b 1")
+    inner = exec_command(Op.EXEC, Op.WATCH, ALICE, (), [valid])
     bent = [
-        sound[:-1],
-        (sound[0]._replace(payload=b""), *sound[1:]),
-        (sound[0]._replace(payload=sound[0].payload + b"\0\0\0\0"), *sound[1:]),
-        (sound[0]._replace(payload=sound[0].payload + b"\0"), *sound[1:]),
+        valid[:-1],
+        (valid[0]._replace(payload=b""), *valid[1:]),
+        (valid[0]._replace(payload=valid[0].payload + b"\0\0\0\0"), *valid[1:]),
+        (valid[0]._replace(payload=valid[0].payload + b"\0"), *valid[1:]),
         inner,
     ]
     for each in bent:

@@ -197,7 +197,7 @@ def test_the_fingerprint_tells_secrets_apart_and_does_not_show_them() -> None:
 
 
 def test_a_changed_hello_fails_its_checksum() -> None:
-    """It could otherwise prove to a sound replica that its data is old."""
+    """It could otherwise prove to a healthy replica that its data is old."""
     intact = hello(0, life=7, checksums=True)
     assert decode(encode_hello(intact)) == intact
     with pytest.raises(ProtocolError, match="the hello fails its checksum"):

@@ -95,7 +95,7 @@ def test_a_nack_ends_the_ballot_and_is_outbid_later() -> None:
     cluster.restart(0)
     cluster.drop(Recover)
     cluster.turn(0, Receive(peer=1, message=Nack(id=A1, ballot=1)))
-    assert cluster.sites[0].protocol.state.live[A1].recovery is not None, "that is the own ballot"
+    assert cluster.sites[0].protocol.state.live[A1].recovery is not None, "that is its own ballot"
     cluster.turn(0, Receive(peer=1, message=Nack(id=A1, ballot=6)))
     assert cluster.sites[0].protocol.state.live[A1].recovery is None
     cluster.wait(10 * RETRY_US)

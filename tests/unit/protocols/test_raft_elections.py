@@ -120,7 +120,7 @@ def test_a_repeated_vote_counts_once() -> None:
     (vote,) = [flight for flight in cluster.pick(Vote) if not flight.message.pre]
     for _ in range(4):
         cluster.deliver(vote, again=True)
-    assert role(cluster, 0) is Role.CANDIDATE, "one vote and the own are two of five"
+    assert role(cluster, 0) is Role.CANDIDATE, "one vote and its own are two of five"
 
 
 def test_a_restarted_replica_does_not_vote_again_in_the_same_term() -> None:

@@ -142,7 +142,7 @@ def question(rng):
 
 
 class History:
-    """The first machine never commits. The second commits, restarts, loads, and runs all queries and trials."""
+    """The first machine never commits. The second commits, restarts, loads, and runs all queries and dry runs."""
 
     def __init__(self, seed, folder, first):
         self.rng, self.counts = random.Random(seed), Counter()

@@ -81,7 +81,7 @@ def outcome(machine, data):
 
 
 class World(ExitStack):
-    """Plain SQLite, and machines that are founded on its file."""
+    """Plain SQLite, and machines that are bootstrapped on its file."""
 
     def __init__(self, seed, folder):
         super().__init__()
@@ -242,7 +242,7 @@ def damage(world, machine):
 
 
 def with_a_failing_disk(seed, folder):
-    """A machine answers a write as its sound peer does, or stops. Queries and dry runs fail without a trace."""
+    """A machine answers a write as its healthy peer does, or stops. Queries and dry runs fail without a trace."""
     with World(seed, folder) as world:
         try:
             return with_a_healthy_peer(world, may_damage=seed % 2)

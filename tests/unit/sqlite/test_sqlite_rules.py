@@ -1,4 +1,4 @@
-"""What the two kinds of write accept and answer, and what a machine does beside its commands."""
+"""What the two kinds of write accept and answer, and what a machine does besides its commands."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""The scrub of a real data file: no false alarm beside commits, and no damage that it misses or dies of."""
+"""The scrub of a real data file: no false alarm during commits, and no damage that it misses or dies of."""
 
 import os
 import random

@@ -59,7 +59,7 @@ def test_the_suite_passes_a_sound_store_as_a_whole() -> None:
 
 
 class Delegate(Store):
-    """A sound disk behind a store of which the subclasses below break one promise each."""
+    """A healthy disk behind a store of which the subclasses below break one promise each."""
 
     def __init__(self, disk: MemoryDisk) -> None:
         self.disk = disk

@@ -28,7 +28,7 @@ class BehindTheLog(Invariant):
 
 
 class CommittedView(Invariant):
-    """A machine that asks for it is frozen right after a commit. Simulated machines would give a sound view anyway."""
+    """A machine that asks for it is frozen right after a commit. Simulated machines would give a valid view anyway."""
 
     name = "committed_view"
     reason = "A second connection sees only what is committed, so the snapshot would lack the other commands."

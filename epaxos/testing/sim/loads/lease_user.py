@@ -150,7 +150,7 @@ class LeaseUser:
             node.put(Change(NO_CLIENT, present.successor()._replace(leases=table), deadline_us, is_forced=True))
 
     def _fail_a_holder(self, fault: Callable[[Node, int], None]) -> None:
-        """Strike a replica that has a lease, as soon as there is one, and write at the others meanwhile."""
+        """Inject a fault at a replica that has a lease, as soon as there is one, and write at the others meanwhile."""
         world, rng = self._world, self._rng
         left_us = world.swarm.fault_us - world.now_us
         holders = self._holders()
