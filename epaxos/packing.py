@@ -327,10 +327,10 @@ def may_overtake(packed: bytes, at: int = 0) -> bool:
 def firm_reads(packed: bytes, written: set[int]) -> bytes:
     """Return the packed buffer with some reads as `as_writing` returns them: those that a later write would overtake.
 
-    A read that finds an ended key is proposed again, behind its batch. Ended keys that the batch writes are removed
+    A read that finds an ended key is proposed again, after its batch. Ended keys that the batch writes are removed
     before it. So a write overtakes a read if that has another key as well, or if the write is one of the whole state.
     A read of the whole state, and a read that this turns into a write, count as writes for the reads before them.
-    `written` has the hashes of the keys that are written behind the packed buffer, and gets those that the packed
+    `written` has the hashes of the keys that are written after the packed buffer, and gets those that the packed
     buffer writes.
     """
     entries = list(walk(packed))

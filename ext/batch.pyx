@@ -248,7 +248,7 @@ cdef bint copy_table(Entry *target, const unsigned char *packed, uint32_t base) 
 
 
 cdef uint32_t skip_commands(const Entry *table, uint32_t i, uint32_t n, int64_t count) noexcept nogil:
-    """The entry where the command `count` commands behind the one that begins at `i` begins; n for the end of the
+    """The entry where the command `count` commands after the one that begins at `i` begins; n for the end of the
     last command, n + 1 when there are not so many."""
     while count and i < n:
         i += 1

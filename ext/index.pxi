@@ -33,7 +33,7 @@ cdef struct Index:
 
 
 cdef void *more_memory(void *memory, size_t size, size_t wanted) except NULL:
-    """Return memory with the same content, and zeros behind it. Nothing is copied: the system moves the pages.
+    """Return memory with the same content, and zeros after it. Nothing is copied: the system moves the pages.
 
     `munmap` gives it back at once, where `free` may keep it.
     """
@@ -79,7 +79,7 @@ cdef inline void put_in(uint64_t *at, uint64_t entry) noexcept nogil:
 
 
 cdef void take_out(const Index *index, uint64_t hash, uint64_t *hole) noexcept nogil:
-    """Free the place of this hash. Those behind it move up, so that no search ends at the hole."""
+    """Free the place of this hash. Those after it move up, so that no search ends at the hole."""
     cdef uint32_t shift = index.next.shift if hash < index.moved else index.now.shift
     cdef uint64_t *at = hole
     cdef uint64_t home

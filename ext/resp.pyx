@@ -118,7 +118,7 @@ cdef struct Arg:
 
 
 cdef struct Place:
-    # Where a word stands behind the beginning of what has not been consumed.
+    # Where a word stands after the beginning of what has not been consumed.
     Py_ssize_t at
     Py_ssize_t size
 

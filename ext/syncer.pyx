@@ -103,7 +103,7 @@ cdef class Worker:
                 self._queue.count += 1
             self._queue.whole += 1
         pthread_mutex_unlock(&self._lock)
-        pthread_cond_signal(&self._changed)  # behind the lock, which the thread takes when it wakes
+        pthread_cond_signal(&self._changed)  # after the lock, which the thread takes when it wakes
         if full:
             raise MemoryError("the queue of writes cannot grow")
 

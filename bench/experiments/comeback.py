@@ -46,7 +46,7 @@ SLICE_S: Final = 1.0
 START_IN_S: Final = 2.0
 """The time before the first command is due. Connections are opened in it, and the commands are put in order."""
 LAST_REPLIES_S: Final = 1.0
-"""The time for the last replies, behind a load."""
+"""The time for the last replies, after a load has ended."""
 BACK_WITHIN_S: Final = 300.0
 SEED: Final = "1"
 

@@ -25,7 +25,7 @@ def config_with(
     """Return the configuration of a command that connects: that of its file, or of its endpoints.
 
     It has the replica of `--at`: the cluster is asked for one that the file lacks. A command that asks the replicas
-    `by_name` gets the names behind its endpoints, for which it waits up to `wait_s`.
+    `by_name` gets the names after its endpoints, for which it waits up to `wait_s`.
     """
     import trio
 

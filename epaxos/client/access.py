@@ -66,7 +66,7 @@ def _secret_of(user: str, config: Config) -> Secret | None:
     if listed is not None or user == DEFAULT_USER:
         return listed
     if config.is_of_endpoints:  # redis-cli takes the only word before the @ of a URL for the password
-        raise ConfigError("no password for the user: set EPAXOS_PASSWORD, or put it into the URL, behind a colon")
+        raise ConfigError("no password for the user: set EPAXOS_PASSWORD, or put it into the URL, after a colon")
     name = user.partition(":")[0]  # other programs take `user:password`
     raise ConfigError(f"no password for user {name}: check the name, or set EPAXOS_PASSWORD")
 

@@ -1,4 +1,4 @@
-"""An executor that takes SCCs back, so that execution can wait behind a checkpoint until a database has committed.
+"""An executor that takes SCCs back, so that execution can wait after a checkpoint until a database has committed.
 
 Holding back the checkpoint's decision would not do. It executes only with its SCC, whose last decision may be any
 other, and the executor returns the later SCCs from the same call.

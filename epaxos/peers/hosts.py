@@ -82,5 +82,5 @@ class PeerHosts:
                 self._log.event("code_differs", text)
 
     def explained(self, divergence: str) -> str:
-        """Return the text of a divergence, behind every difference of the hosts. A library may have used one."""
+        """Return the text of a divergence, after every difference of the hosts. A library may have used one."""
         return "".join(f"{text}, which may be the cause; " for _, text in self._differences()) + divergence

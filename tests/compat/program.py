@@ -467,7 +467,7 @@ def _members(replica: epaxos.Replica) -> list[Any]:
 
 
 async def _check_log(replica: epaxos.Replica, entries: list[Any], cut: int) -> None:
-    """The log still has these after the cursor `cut`, and goes on behind each of their cursors."""
+    """The log still has these after the cursor `cut`, and goes on after each of their cursors."""
     for begin in (0, len(entries) // 2):
         log = replica.log(after=entries[begin - 1][0] if begin else cut)
         for expected in entries[begin:]:

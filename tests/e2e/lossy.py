@@ -9,7 +9,7 @@ import trio
 
 
 class LossyWay:
-    """Closes the connection instead of handing on the first reply behind a command with `marker` in it."""
+    """Closes the connection instead of handing on the first reply after a command with `marker` in it."""
 
     def __init__(self, port: int, marker: bytes) -> None:
         self.port = 0

@@ -29,7 +29,7 @@ class Block(NamedTuple):
     """A fenced block of a page."""
 
     kind: str
-    """What stands behind the fence."""
+    """What stands after the fence."""
     text: str
     file: str | None
     """Where one is to put it, if the paragraph in front of it says `Put this into` a file."""

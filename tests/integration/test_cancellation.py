@@ -97,7 +97,7 @@ async def test_the_proposers_replica_stops_at_any_step(autojump_clock: MockClock
     steps = await inject_everywhere(cluster, outcomes, lambda: cluster.ask_to_stop("CA", cancel=next(cancel)), heal)
     assert steps > 20
     assert outcomes.rejected, "stopped before a batch took it"
-    assert outcomes.unknown, "stopped behind the proposal"
+    assert outcomes.unknown, "stopped after the proposal"
     await caught_up(cluster)
     outcomes.check(cluster)
     await quiet(cluster)

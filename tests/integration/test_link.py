@@ -167,7 +167,7 @@ async def pair(network: LinkNetwork, nursery: trio.Nursery) -> AsyncIterator[tup
 
 
 async def call(network: LinkNetwork, me: ReplicaId, whom: ReplicaId, **changes: Any) -> trio.abc.Stream:
-    """A connection to `whom` made by hand, behind the handshake."""
+    """A connection to `whom` made by hand, after the handshake."""
     stream = await network.dial(me, whom)
     await greet(stream, hello(me, **changes), no_objection)
     return stream

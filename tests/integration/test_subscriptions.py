@@ -131,7 +131,7 @@ TOLD = pytest.mark.parametrize(
 async def test_what_waits_for_its_turn_is_told_of_when_it_had_it(
     autojump_clock: MockClock, place: Place, told: tuple[str, ...]
 ) -> None:
-    """IR has begun to write the key and cannot be heard. CA has one write behind it, and the next waits for room."""
+    """IR has begun to write the key and cannot be heard. CA has completed one write, and the next waits for room."""
     subscriber, reader = await place.subscriber("VA", "news"), place.client("VA")
     await place.client("IR").send("set k lost")
     await trio.sleep(0.025)

@@ -148,7 +148,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         "vr/one-request-for-a-gap",
         of_leader(
             "vr-gap-asked-each-time",
-            "each operation behind a gap asks for a state transfer",
+            "each operation after a gap asks for a state transfer",
             ("follow", "self.state.may_report_gap()", "True"),
         ),
     ),
@@ -156,7 +156,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         "zab/one-report-for-a-gap",
         of_leader(
             "zab-gap-reported-each-time",
-            "each proposal behind a gap asks for a synchronisation",
+            "each proposal after a gap asks for a synchronisation",
             ("follow", ", is_entry=True", ""),
         ),
     ),
@@ -164,7 +164,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         "vr/a-gap-on-a-slow-link",
         of_leader(
             "vr-gap-asked-once",
-            "a backup is silent while the operations behind a gap arrive",
+            "a backup is silent while the operations after a gap arrive",
             ("leader.synced_log", "+ self.heartbeat_us()", "+ 10**9"),
         ),
     ),
@@ -172,7 +172,7 @@ CLASSIC_RARE: Final[tuple[tuple[str, Mutant], ...]] = (
         "zab/a-gap-on-a-slow-link",
         of_leader(
             "zab-gap-reported-once",
-            "a follower is silent while the proposals behind a gap arrive",
+            "a follower is silent while the proposals after a gap arrive",
             ("leader.synced_log", "+ self.heartbeat_us()", "+ 10**9"),
         ),
     ),

@@ -141,7 +141,7 @@ class AtStep(trio.abc.Instrument):
 
 @contextmanager
 def at_step(step: int, inject: Callable[[], None]) -> Iterator[AtStep]:
-    """Have `inject` called behind that many steps of the tasks of this run, unless the block ends before."""
+    """Have `inject` called after that many steps of the tasks of this run, unless the block ends before."""
     instrument = AtStep(step, inject)
     trio.lowlevel.add_instrument(instrument)
     try:

@@ -15,7 +15,7 @@ from epaxos.kv.usage import overhead
 from epaxos.observe.health import Status
 
 _DISK_FACTOR: Final = 5
-"""The disk for each byte of state: two snapshots, the log behind each, and partly filled pages."""
+"""The disk for each byte of state: two snapshots, the log after each, and partly filled pages."""
 _SHOWN: Final = 10
 _OWN: Final = frozenset(("hpexpiretime",))
 """The commands that an import sends itself, and the store lacks."""

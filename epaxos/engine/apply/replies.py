@@ -31,7 +31,7 @@ class Replies:
     client's next read, at B, could show k again.
 
     The client may have pipelined `GET k` and `MGET k j`. The second must not be answered while the first waits, or the
-    first would get the newer value. So later reads of the connection that share a key with it are queued again behind
+    first would get the newer value. So later reads of the connection that share a key with it are queued again after
     it.
     """
 

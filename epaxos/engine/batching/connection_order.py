@@ -100,14 +100,14 @@ def _passes_waiting_key(slice_: CommandSlice, kind: int, ahead: Ahead) -> bool:
 
 
 def _passes_proposed_key(slice_: CommandSlice, kind: int, earlier: Mapping[ProposedBatch, list[CommandSlice]]) -> bool:
-    """True behind a write of the same key that is undecided, or a read of it that is unanswered.
+    """True after a write of the same key that is undecided, or a read of it that is unanswered.
 
-    A client sends `SET k 1` and `SET k 2`. If a peer recovers the first batch as a NOP, it is proposed again, behind
+    A client sends `SET k 1` and `SET k 2`. If a peer recovers the first batch as a NOP, it is proposed again, after
     the second, and the key ends as 1. Once it is decided, that cannot happen.
 
     A decided read is not safe yet: if `GET k` finds its key expired, it is proposed again, and would see the later
     `SET k`. And the log does not order two reads, so a second `GET k` could execute first and return an older value.
-    An unlogged read waits here only for writes, since `deferred` keeps it behind earlier reads.
+    An unlogged read waits here only for writes, since `deferred` keeps it after earlier reads.
     """
     packed = slice_.packed if kind & READS else as_exclusive(slice_.packed)
     for proposed, slices in earlier.items():
@@ -125,7 +125,7 @@ def _passes_proposed_key(slice_: CommandSlice, kind: int, earlier: Mapping[Propo
 def _passes_leased_write(
     slice_: CommandSlice, kind: int, leased: Collection[int], earlier: Iterable[ProposedBatch]
 ) -> bool:
-    """True behind a leased write that has not executed, unless the slice joins its batch (LW5).
+    """True after a leased write that has not executed, unless the slice joins its batch (LW5).
 
     A client sends `SET eu:data new` and `SET version 2`. Ireland holds a read lease on `eu:`, so the first write waits
     for Ireland. If the second went ahead, a client there could read version 2, and then the old `eu:data` locally.
@@ -161,7 +161,7 @@ def overlaps(packed_parts: Iterable[bytes], packed: bytes) -> bool:
 
 
 def _follows(slice_: CommandSlice, others: Iterable[CommandSlice]) -> bool:
-    """True behind a slice of its connection on one of its keys. One that no client awaits cannot show a wrong order."""
+    """True after a slice of its connection on one of its keys. One that no client awaits cannot show a wrong order."""
     earlier = (each for each in others if each.connection_id == slice_.connection_id and each.precedes(slice_))
     return overlaps((each.packed for each in earlier if each.waiter not in (None, NO_CLIENT)), slice_.packed)
 

@@ -23,7 +23,7 @@ AGES: Final = 2
 LAGS: Final = 20
 """The gap also grows by so many times the lag. A decision waits for a processor at each of its steps."""
 GAP_MAX_US: Final = 125_000
-"""A longer gap saves hardly any CPU time. Behind a bulk load, decisions take seconds, and so would the wait."""
+"""A longer gap saves hardly any CPU time. During a bulk load, decisions take seconds, and so would the wait."""
 ON_TIME_US: Final = 750
 """This much of a timer's delay is not lag. Even an idle system wakes a process only at whole milliseconds."""
 LAG_TIMERS: Final = 8

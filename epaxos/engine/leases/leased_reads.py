@@ -98,7 +98,7 @@ class LeasedReads:
         self._asking: dict[int, list[_Asking]] = {}
         """For each connection, a heap of its unlogged reads that may have held keys. Some are answered already."""
         self._due: set[int] = set()
-        """The connections that the next `retry` looks at: those with new or further reads, or behind a command."""
+        """The connections that the next `retry` looks at: those with new or further reads, or after a command."""
 
     def on_arrival(self, slice_: CommandSlice) -> CommandSlice | None:
         """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""

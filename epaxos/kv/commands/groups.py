@@ -100,7 +100,7 @@ _SUBCOMMANDS: Final[dict[bytes, Callable[[Call], bytes]]] = {
 
 
 def _group_options(call: Call, flag: bytes | None = None) -> tuple[bool, int | None]:
-    """Return whether the flag is there, and the number behind ENTRIESREAD. Raises Refusal."""
+    """Return whether the flag is there, and the number after ENTRIESREAD. Raises Refusal."""
     found, entries_read, at = False, -1, 3
     while at < len(call.args):
         option = call.args[at].lower()
@@ -124,7 +124,7 @@ def _miscalled(call: Call) -> Refusal:
 
 
 def _position(call: Call, stream: Stream | None, parse: Callable[[bytes], int]) -> int:
-    """Return the id behind which the group begins."""
+    """Return the id after which the group begins."""
     if call.args[2] == LAST:
         return stream.last_id if stream else 0
     return parse(call.args[2])
@@ -218,7 +218,7 @@ def has_new(stream: Stream | None, name: bytes) -> bool:
 
 
 def _after(store: Store, key: bytes, name: bytes, text: bytes) -> int:
-    """Return the id behind which a consumer reads again what it got, or `MAX_ID` for new entries. Raises Refusal."""
+    """Return the id after which a consumer reads again what it got, or `MAX_ID` for new entries. Raises Refusal."""
     stream = store.get(key, Stream)
     if stream is None or name not in stream.groups:
         raise no_group(
@@ -244,7 +244,7 @@ def _read_new(stream: Stream, group: Group, count: int | None, to: Pending | Non
 
 
 def _read_again(stream: Stream, group: Group, name: bytes, after: int, count: int | None, now_ms: int) -> bytes:
-    """Return the pending entries of a consumer behind an id. Those that were deleted have no fields."""
+    """Return the pending entries of a consumer after an id. Those that were deleted have no fields."""
     found: list[bytes] = []
     for id_, _ in list(islice(group.consumers[name].pending.walk(after + 1, MAX_ID), count)):
         fields, pending = stream.entries.get(id_), group.pending.get(id_)

@@ -38,7 +38,7 @@ _LENGTH: Final = struct.Struct("<I")
 
 
 def py_pack_args(args: Iterable[bytes]) -> bytes:
-    """Return words as one, each behind its length (u32)."""
+    """Return words as one, each preceded by its length (u32)."""
     return b"".join(part for arg in args for part in (_LENGTH.pack(len(arg)), arg))
 
 
@@ -81,7 +81,7 @@ class Call(NamedTuple):
     store: Store
     keys: list[bytes]
     args: list[bytes]
-    """The words behind the name that are not keys."""
+    """The words after the name that are not keys."""
     command: Command
 
     @property

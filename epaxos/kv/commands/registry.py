@@ -149,7 +149,7 @@ def apply(store: Store, command: Command) -> bytes:
 
 
 class Shape(enum.IntEnum):
-    """The way from the words behind the name to entries."""
+    """The way from the words after the name to entries."""
 
     LOCAL = 0
     """No entries: this replica answers alone."""

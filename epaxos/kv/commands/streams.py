@@ -122,7 +122,7 @@ def xadd(call: Call) -> bytes:
 
 
 def _next_id(last_id: int, wanted: tuple[int, int | None] | None, now_ms: int) -> int:
-    """Return the id of an entry behind the last one. Raises Refusal."""
+    """Return the id of an entry after the last one. Raises Refusal."""
     if last_id == MAX_ID:
         raise refuse(b"The stream has exhausted the last possible ID, unable to add more items")
     if wanted is None:
@@ -186,7 +186,7 @@ def _options(call: Call, *, adding: bool) -> _Options:
 
 
 def _count(call: Call, at: int, option: bytes) -> int:
-    """Return the number behind an option. Raises Refusal."""
+    """Return the number after an option. Raises Refusal."""
     value = call.integer(at)
     if value < 0:
         raise refuse(b"The %b argument must be >= 0." % option.upper())
@@ -274,13 +274,13 @@ def _range(call: Call, first: bytes, last: bytes, *, back: bool) -> bytes:
 
 @operation(0x77, -3, keys=ANY, since=2)
 def xread(call: Call) -> bytes:
-    """XREAD: what stands behind an id in each stream. The words are the most entries of each, or 0, and the ids."""
+    """XREAD: what stands after an id in each stream. The words are the most entries of each, or 0, and the ids."""
     return _read(call, _positions(call))
 
 
 @operation(0xB0, -3, keys=ANY, since=2)
 def xread_first(call: Call) -> bytes:
-    """XREAD for a client that is going to wait. If there is nothing yet, the reply is a status: the ids behind which it
+    """XREAD for a client that is going to wait. If there is nothing yet, the reply is a status: the ids after which it
     reads from now on."""
     read = _positions(call)
     found = _read(call, read)
@@ -301,7 +301,7 @@ def xread_again(call: Call) -> bytes:
 
 
 _Position = tuple[bytes, Stream | None, int]
-"""(key, stream, id behind which it is read)"""
+"""(key, stream, id after which it is read)"""
 
 
 def _positions(call: Call) -> list[_Position]:
@@ -323,7 +323,7 @@ def _read(call: Call, positions: list[_Position]) -> bytes:
 
 
 def _behind(store: Store, key: bytes, text: bytes) -> tuple[Stream | None, int]:
-    """Return the stream of a key, and the id behind which it is read. Raises Refusal."""
+    """Return the stream of a key, and the id after which it is read. Raises Refusal."""
     stream = store.get(key, Stream)
     if text == LAST:
         return stream, stream.last_id if stream else 0

@@ -39,7 +39,7 @@ def _by_rank(first: bytes, last: bytes, *, reverse: bool = False) -> Find:
 
 
 def _by_score(low: bytes, high: bytes) -> Find:
-    """Return the finder for two scores. One behind `(` is not included. Raises Refusal."""
+    """Return the finder for two scores. A score after `(` is not included. Raises Refusal."""
     start, stop = (read_double(arg.removeprefix(b"(")) for arg in (low, high))
     if start is None or stop is None:
         raise refuse(b"min or max is not a float")
@@ -52,7 +52,7 @@ def _by_score(low: bytes, high: bytes) -> Find:
 
 
 def _by_text(low: bytes, high: bytes) -> Find:
-    """Return the finder for two texts behind `[`, or `(` if they are not included. `-` comes before all texts, `+`
+    """Return the finder for two texts after `[`, or `(` if they are not included. `-` comes before all texts, `+`
     after them. Raises Refusal."""
     for arg in (low, high):
         if arg not in (b"-", b"+") and arg[:1] not in (b"(", b"["):

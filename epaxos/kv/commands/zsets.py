@@ -90,7 +90,7 @@ def zincrby(call: Call) -> bytes:
 
 
 def _parse_zadd(args: list[bytes]) -> tuple[set[bytes], list[bytes]]:
-    """Return the options in lower case, and the scores and members behind them. Raises Refusal."""
+    """Return the options in lower case, and the scores and members after them. Raises Refusal."""
     options: set[bytes] = set()
     at = 0
     while at < len(args) and args[at].lower() in _OPTIONS:

@@ -103,7 +103,7 @@ _AGGREGATES: Final[dict[bytes, Combine]] = {b"sum": _sum, b"min": min, b"max": m
 
 
 class _Options(NamedTuple):
-    """The words behind the keys."""
+    """The words after the keys."""
 
     weights: list[float]
     combine: Combine = _sum

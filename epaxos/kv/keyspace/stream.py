@@ -157,7 +157,7 @@ class Stream:
         return _own(self.groups, name, self._owner)
 
     def add(self, id_: int, fields: bytes) -> None:
-        """Add an entry behind all others."""
+        """Add an entry after all others."""
         self.entries.put(id_, fields)
         self.last_id = id_
         self.added += 1
@@ -189,7 +189,7 @@ class Stream:
         return None if read is None else self.added - read
 
     def _lacks_after(self, id_: int) -> bool:
-        """True if there may be a gap among the entries at this id or behind it."""
+        """True if there may be a gap among the entries at this id or after it."""
         return bool(self.entries) and self.deleted_id >= max(id_, self.entries.first)
 
     def _place_of(self, id_: int) -> int | None:

@@ -107,7 +107,7 @@ def read_digits(digits: bytes, base: int) -> int | None:
 
 
 def next_(run: Run, arguments: list[Value]) -> list[Value]:
-    """Return the key behind the given one, and its value."""
+    """Return the key after the given one, and its value."""
     key = arguments[1] if len(arguments) > 1 else None
     run.compare(key)
     return need_table(b"next", arguments, 0).next(run, key)

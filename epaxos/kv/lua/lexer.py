@@ -101,7 +101,7 @@ def tokens(source: bytes) -> list[Token]:
 
 
 def _long(source: bytes, at: int, level: bytes, line: int, what: bytes) -> tuple[bytes, int]:
-    """Return a string or comment in long brackets, and where it ends. `at` is behind the opening one."""
+    """Return a string or comment in long brackets, and where it ends. `at` is after the opening one."""
     closing = b"]" + level + b"]"
     end = source.find(closing, at)
     if end < 0:
@@ -111,7 +111,7 @@ def _long(source: bytes, at: int, level: bytes, line: int, what: bytes) -> tuple
 
 
 def _string(source: bytes, at: int, quote: bytes, line: int) -> tuple[bytes, int]:
-    """Return a quoted string, and where it ends. `at` is behind its quote."""
+    """Return a quoted string, and where it ends. `at` is after its quote."""
     parts: list[bytes] = []
     start = at - 1
     while True:

@@ -31,7 +31,7 @@ _TABLES: Final = {0xDC: ">BH", 0xDD: ">BI", 0xDE: ">BH", 0xDF: ">BI"}
 
 
 def pack(run: Run, arguments: list[Value]) -> list[Value]:
-    """Return the values, packed one behind the other."""
+    """Return the values, packed one after the other."""
     if not arguments:
         raise bad_argument(b"pack", -1, b"MessagePack pack needs input.")
     parts: list[bytes] = []

@@ -337,7 +337,7 @@ class _Parser:
         return self._suffixed()
 
     def _suffixed(self) -> Expression:
-        """Return a name or an expression in brackets, with all that is indexed and called behind it."""
+        """Return a name or an expression in brackets, with all that is indexed and called after it."""
         token = self._now
         found: Expression
         if self._skip("("):

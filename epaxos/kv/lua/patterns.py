@@ -172,7 +172,7 @@ def _escaped(text: bytes, at: int) -> int:
 
 
 def _set(text: bytes, at: int) -> tuple[bytes, int]:
-    """Return what a set in brackets allows, and where it ends. `at` is behind its opening."""
+    """Return what a set in brackets allows, and where it ends. `at` is after its opening."""
     inverted = text[at : at + 1] == b"^"
     at += inverted
     first, fits = at, 0

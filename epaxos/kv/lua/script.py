@@ -23,7 +23,7 @@ _NODE_BYTES: Final = 256
 _CAPTURE_BYTES: Final = 40
 """About the memory of a compiled script: itself, a node of its tree, and a variable that a function captures."""
 _MARK: Final = None
-"""Stands among the kept scripts, behind those that have not been used since the last `retire`."""
+"""Stands among the kept scripts, after those that have not been used since the last `retire`."""
 
 
 class Script(NamedTuple):

@@ -39,7 +39,7 @@ _OF_SUBSCRIBERS: Final = frozenset(f"{arg}subscribe" for arg in ("", "un", "p", 
 """The commands that a client may send while it takes messages in RESP2."""
 
 _FOREIGN: Final = frozenset({b"post", b"host:"})
-"""The first words of an HTTP request. A web page can make a browser send commands to a local port behind them."""
+"""The first words of an HTTP request. A web page can make a browser send commands to a local port after them."""
 
 
 def _shown(arg: bytes, limit: int = _SHOWN_BYTES) -> bytes:

@@ -1,4 +1,4 @@
-"""Encoders of the commands on streams whose keys do not stand behind the name."""
+"""Encoders of the commands on streams whose keys do not stand after the name."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MOST_LATER: Final = 1000
 
 
 def subcommand(op: int, flags: int, args: Sequence[bytes]) -> Command | Refused:
-    """Encode XGROUP or XINFO: the key stands behind the second word."""
+    """Encode XGROUP or XINFO: the key stands after the second word."""
     return (Entry(op, flags, args[2], pack_args((args[1], *args[3:]))),)
 
 
@@ -167,7 +167,7 @@ class _Options(NamedTuple):
 
 
 def _reading(op: int, flags: int, options: _Options, args: Sequence[bytes]) -> Command:
-    """Return a command with an entry for each key. The first one has the words, and the ids behind them."""
+    """Return a command with an entry for each key. The first one has the words, and the ids after them."""
     packed = pack_args((*args, *options.ids))
     return tuple(Entry(op, flags, key, b"" if at else packed) for at, key in enumerate(options.keys))
 

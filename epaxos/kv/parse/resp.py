@@ -62,7 +62,7 @@ def oversized(size: int, limits: ParseLimits) -> Refused:
 
 
 def halts(outcome: Command | Item) -> bool:
-    """True if the parser must pause behind this item: the next one needs other limits, or is ignored."""
+    """True if the parser must pause after this item: the next one needs other limits, or is ignored."""
     return isinstance(outcome, Foreign) or (isinstance(outcome, Local) and outcome.args[0].lower() in _HALTING)
 
 
@@ -127,7 +127,7 @@ class PyParser:
         self._oversized: Refused | None = None
         """The reply to the current command if it exceeds a limit."""
         self._args_left = 0
-        """The number of words behind the current one that such a command still has."""
+        """The number of words after the current one that such a command still has."""
         self._bytes_left = 0
         """The number of bytes that the current word of such a command still has."""
 

@@ -1,6 +1,6 @@
 """The undo journal of a script: it records the script's changes, so that they can be undone.
 
-Most commands of scripts change a few elements, and only those are kept as they were. Behind any other command the whole
+Most commands of scripts change a few elements, and only those are kept as they were. After any other command the whole
 value is: it is copied once. The store itself records the parts of strings that it overwrites.
 """
 

@@ -46,7 +46,7 @@ class Pending:
         self._parts: dict[int, tuple[int, bytes]] = {}
         self._taken = 0
         self.pushed: list[bytes] = []
-        """The messages to send behind the last reply."""
+        """The messages to send after the last reply."""
 
     def reply(self, first: int, count: int, data: bytes) -> None:
         """See `submission.Waiter`."""

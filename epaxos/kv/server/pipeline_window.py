@@ -67,7 +67,7 @@ class PipelineWindow:
 
 
 class EndOfPart(Pending):
-    """Stands behind a part among the pending replies, so that the commands themselves need no bookkeeping."""
+    """Stands after a part among the pending replies, so that the commands themselves need no bookkeeping."""
 
     __slots__ = ("_size_bytes", "_taken_us", "_window")
 

@@ -1,4 +1,4 @@
-"""Reads that one replica answers alone: `EPAXOS STALE`, and the reads of a connection behind `READONLY`.
+"""Reads that one replica answers alone: `EPAXOS STALE`, and the reads of a connection after `READONLY`.
 
     EPAXOS STALE command [arg ...]    an array: the age of the state in milliseconds, or nil; the reply to the command
 

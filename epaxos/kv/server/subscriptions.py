@@ -4,7 +4,7 @@ SUBSCRIBE is a command in the order of all others, and a subscription begins whe
 client gets what is published after it, and nothing else. UNSUBSCRIBE ends a subscription at once.
 
 Messages and replies share the output of the connection in the order of execution, as far as a client can tell: a reply
-that was made before a change never comes behind the message that announces the change.
+that was made before a change never comes after the message that announces the change.
 
 If SUBSCRIBE gets no place in the order, its client gets the error, and the connection is closed. Clients subscribe
 again when they connect again.
@@ -60,10 +60,10 @@ class Output(Outlet, Interface):
     """The connection as subscriptions use it."""
 
     def push(self, data: bytes, subscription: Subscription) -> None:
-        """Send a message behind the reply to its SUBSCRIBE, and behind those that may tell the state."""
+        """Send a message after the reply to its SUBSCRIBE, and after those that may tell the state."""
 
     def finish(self) -> None:
-        """Take no more commands, and close the connection behind the last reply."""
+        """Take no more commands, and close the connection after the last reply."""
 
 
 class Subscription(Pending):

@@ -1,6 +1,6 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH: a step between the parser of a connection and the replica.
 
-Commands behind MULTI are queued. EXEC makes one command of the state machine of them (`commands/transactions.py`), so a
+Commands after MULTI are queued. EXEC makes one command of the state machine of them (`commands/transactions.py`), so a
 transaction is atomic across keys and sites. WATCH is a replicated command that leaves marks on its keys. EXEC does
 nothing if a mark is missing.
 """

@@ -281,7 +281,7 @@ class Log(Entries):
     def holds(self, index: int, term: int) -> bool:
         """True if the entry at `index` has that term. All entries before it are then equal too (log matching).
 
-        That is so because a term has one leader, which fills each index once, and a replica takes an entry only behind
+        That is so because a term has one leader, which fills each index once, and a replica takes an entry only after
         the same predecessor as there. Entries before the base are unknown, so a late message about them matches
         nothing.
         """

@@ -53,7 +53,7 @@ class Lead(BallotLeadership):
     def on_accepted(self, peer: ReplicaId, message: Accepted) -> None:
         """Count votes of this ballot.
 
-        A vote behind a gap counts for its own slot only. Say that the Accept for slot 8 is lost, and B votes in slot 9.
+        A vote after a gap counts for its own slot only. Say that the Accept for slot 8 is lost, and B votes in slot 9.
         `Progress.match` means "all slots up to here", so with 9 in it the leader would decide slot 8, which only it
         has.
         """

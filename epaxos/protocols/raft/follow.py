@@ -14,9 +14,9 @@ from epaxos.protocols.raft.state import State
 def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Handle an entry or a heartbeat from the leader of this term.
 
-    An entry is taken only behind the leader's predecessor, so the acknowledgement vouches for the whole log up to it.
+    An entry is taken only after the leader's predecessor, so the acknowledgement vouches for the whole log up to it.
     An entry of another term at its index is replaced, or this replica would acknowledge one batch and execute another.
-    An equal one stays, with all behind it. Say that entries 8 and 9 are acknowledged, and a late copy of 8 arrives.
+    An equal one stays, with all later entries. Say that entries 8 and 9 are acknowledged, and a late copy of 8 arrives.
     Cutting the log there would drop 9, which the leader has counted.
 
     The acknowledgement waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being

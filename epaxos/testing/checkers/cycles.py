@@ -159,7 +159,7 @@ def _check_own_orders(history: Sequence[Transaction], order: dict[bytes, tuple[b
         last: dict[bytes, float] = {}
         for step in one.steps:
             if isinstance(step, Append):
-                at = place.get(step, math.inf)  # never read, so behind everything that was read
+                at = place.get(step, math.inf)  # never read, so after everything that was read
                 if at < last.get(step.key, -1):
                     seen = _list(Read(step.key, order[step.key]))
                     raise _Impossible(
@@ -233,7 +233,7 @@ def _happened(history: Sequence[Transaction], versions: _Versions) -> Iterator[i
 
 
 def _real_time(history: Sequence[Transaction], happened: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yield the edges of real time through moments, which are numbered behind the commands. They are fewer than the
+    """Yield the edges of real time through moments, which are numbered after the commands. They are fewer than the
     pairs."""
     moments: list[tuple[int, int, bool]] = []
     for at in happened:

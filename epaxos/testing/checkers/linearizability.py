@@ -86,7 +86,7 @@ def check(
 def follows(operations: Sequence[Operation], initial: Hashable, step: Step) -> bool:
     """True if the reported order is a linearization. Operations that never change the state go wherever they fit.
 
-    A change takes effect as late as it can: when it returns, or when something behind it does. If any moments explain
+    A change takes effect as late as it can: when it returns, or when something after it does. If any moments explain
     the history in this order, these do.
     """
     changes = [(op.place, index) for index, op in enumerate(operations) if op.place is not None and not op.pure]

@@ -1,6 +1,6 @@
 """Histories of commands on keys to which they append, prepared for the cycle checker.
 
-The elements are `<…>`, one behind the other, and no two of a history are alike.
+The elements are `<…>`, one after the other, and no two of a history are alike.
 """
 
 from __future__ import annotations

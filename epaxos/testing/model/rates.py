@@ -54,7 +54,7 @@ class WalkProfile:
     crashes: tuple[int, ...] = ()
     """The number of crashes that hit coordinators one after the other, in place of `crash`. All disks are slow then."""
     fatal: tuple[type[Message], ...] = ()
-    """A replica that crashes does so right behind its first message of a type drawn from these, unless it
+    """A replica that crashes does so right after its first message of a type drawn from these, unless it
     did before."""
     silence: float = 0.3
     """The chance that a coordinator falls silent."""
@@ -154,7 +154,7 @@ RELAPSE: Final = WalkProfile(
     silence=0.0,
     alone=(0.1, 0.3),
 )
-"""A replica dies right behind its answer, and is then asked for what it has just ruled out (S14, S30)."""
+"""A replica dies right after its answer, and is then asked for what it has just ruled out (S14, S30)."""
 
 AGED: Final = WalkProfile(
     name="aged",

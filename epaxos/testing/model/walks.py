@@ -199,7 +199,7 @@ class Walk:
         self.recovered = self.restarted = 0
         self.crashing = rng.randrange(self.n) if rng.random() < profile.crash else None
         self.fatal = rng.choice(profile.fatal) if profile.fatal else None
-        """`crashing` dies behind its first message of this type."""
+        """`crashing` dies after its first message of this type."""
         self.submits = self._plan()
         self.coordinators = [lane for lane, _ in self.submits]
         self.crashes = rng.choices(self.coordinators, k=rng.choice(profile.crashes)) if profile.crashes else []

@@ -125,7 +125,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="no-holdback",
-        story="the SCCs behind a checkpoint run before the database has committed, so the snapshot has them too",
+        story="the SCCs after a checkpoint run before the database has committed, so the snapshot has them too",
         edits=(("epaxos.engine.runner", "if applier.unviewed is not None and sccs[at:]:", "if False:"),),
         n=3,
         needs=(COMMITTED_VIEW,),
@@ -204,7 +204,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="a-snapshot-of-the-future",
-        story="a snapshot names commands as executed that run right behind it",
+        story="a snapshot names commands as executed that run right after it",
         edits=(
             (
                 "epaxos.engine.snapshot.checkpoints",

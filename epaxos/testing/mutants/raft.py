@@ -150,13 +150,13 @@ RAFT: Final[tuple[Mutant, ...]] = (
     ),
     of_leader(
         "raft-begin-unsaid",
-        "old entries are deleted, and no record says that the log begins behind them",
+        "old entries are deleted, and no record says that the log begins after them",
         ("leader.member", "self._save(puts, drops, urgent=False)", "self._save((), drops, urgent=False)"),
         n=3,
     ),
     of_leader(
         "raft-begin-said-later",
-        "old entries are deleted before the record that says that the log begins behind them is on disk",
+        "old entries are deleted before the record that says that the log begins after them is on disk",
         (
             "leader.member",
             "self._save(puts, drops, urgent=False)",

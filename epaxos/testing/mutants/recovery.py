@@ -220,7 +220,7 @@ RECOVERY: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         name="a-later-dependency-counts",
-        story="a dependency that was decided behind the command stands against it, as a greater number does (B6, S15)",
+        story="a dependency that was decided after the command stands against it, as a greater number does (B6, S15)",
         edits=(
             (_EPAXOS + "recovery.validate", "range(max(first, state.collected[lane]) + 1, last", "range(1, last"),
             (

@@ -49,7 +49,7 @@ async def damage(world: World) -> None:
 
 
 def _add_key(world: World, host: Host) -> None:
-    """Apply a command behind the back of the log."""
+    """Apply a command that bypasses the log."""
     assert host.replica is not None and host.replica.machine is not None
     world.tell(f"damaged memory: {host}")
     command = plan(

@@ -150,7 +150,7 @@ class Reduction:
             tried = list(self.script.events)
             del tried[max(0, end - size) : end]
             self._breaks(tried)
-            # a crash and the restart behind it go together, wherever they stand
+            # a crash and the restart after it go together, wherever they stand
             end = min(end - (size if size > 2 else 1), len(self.script.events))
         return len(self.script.events) < before
 

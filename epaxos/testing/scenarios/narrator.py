@@ -271,7 +271,7 @@ class Narrator:
         return f"{self.words_of(epoch).message(flight.message)} {_at(epoch)}".rstrip()
 
     def messages(self, flights: Iterable[InFlightMessage], mark: str = "") -> Iterator[str]:
-        """Yield messages as lines behind `mark`. One message to several replicas is one line."""
+        """Yield messages as lines after `mark`. One message to several replicas is one line."""
         sent: dict[int, list[InFlightMessage]] = {}
         for flight in flights:
             sent.setdefault(id(flight.message), []).append(flight)

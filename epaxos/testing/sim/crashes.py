@@ -16,7 +16,7 @@ from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
 from epaxos.testing.sim.node import Node
 
 INJECTIONS_MAX: Final = 2
-"""The most deaths of a run behind messages or events of one type, so that the run makes progress."""
+"""The most deaths of a run after messages or events of one type, so that the run makes progress."""
 _SKEW_US: Final = 50_000
 """The largest jump of a clock under a hot key: a few one-way delays."""
 
@@ -32,7 +32,7 @@ _FLAGS: Final = {
 def said(message: Message) -> str:
     """Return the name of a message for `Doom`: its type and the flags that are set.
 
-    PreVote and a vote have the same type. Under one name, all deaths would happen behind PreVote, which comes first.
+    PreVote and a vote have the same type. Under one name, all deaths would happen after PreVote, which comes first.
     """
     kind = type(message)
     flags = [flag for flag in _FLAGS.get(kind, ()) if getattr(message, flag)]
@@ -50,11 +50,11 @@ class Doom:
         self._forks = forks
         self._name = name
         self._odds: dict[str, float] = {}
-        """For each type of message or event, the chance that a replica dies right behind one."""
+        """For each type of message or event, the chance that a replica dies right after one."""
         self._injected: Counter[str] = Counter()
 
     def is_fatal(self, what: str) -> bool:
-        """True if this replica dies behind this message or event."""
+        """True if this replica dies after this message or event."""
         odds = self._odds.get(what)
         if odds is None:
             rng = self._forks[f"{self._name}.{what}"]
@@ -62,7 +62,7 @@ class Doom:
         return odds > 0.0 and chance(self.rng, odds)
 
     def fires(self, what: str) -> bool:
-        """Count one more death behind that type. Returns False if there were enough."""
+        """Count one more death after that type. Returns False if there were enough."""
         self._injected[what] += 1
         return self._injected[what] <= INJECTIONS_MAX
 

@@ -1,7 +1,7 @@
 """The simulated network: when a message arrives, if at all.
 
 It knows neither replicas nor time. It is asked when a message that is sent now will arrive, and which links are up.
-Delays are one-way and may differ by direction. Unless the seed reorders, a link keeps messages in order, except behind
+Delays are one-way and may differ by direction. Unless the seed reorders, a link keeps messages in order, except after
 a message of a type that is late there. A link of limited bandwidth sends one message at a time; the others queue.
 """
 

@@ -118,7 +118,7 @@ class Log:
         self._base = max(self._base, base)
 
     def install(self, base: int) -> None:
-        """Let the next incarnation begin behind an index, which a peer's snapshot covers."""
+        """Let the next incarnation begin after an index, which a peer's snapshot covers."""
         self.compact(base)
         self._save(((_BASE_KEY, _PAIR.pack(self._base, self._erased)),))
 

@@ -88,7 +88,7 @@ def test_a_script_is_undone_at_a_limit_and_at_an_unnamed_key(make: Any, change: 
 
 
 def test_any_commands_are_undone(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A fault of the interpreter, which is put behind them, has the script undone."""
+    """A fault of the interpreter, which is injected after them, has the script undone."""
     kv, stream = make(), Stream(7)
     source = """local at = 1
         while at <= #ARGV do

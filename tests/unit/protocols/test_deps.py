@@ -26,7 +26,7 @@ if importlib.util.find_spec("epaxos._ext.conflicts"):
 both = pytest.mark.parametrize("index_class", VERSIONS)
 
 REGISTERING: list[tuple[str, tuple[Vector, ...]]] = [("lead", ()), ("register", ()), ("preaccept", ((0, 0, 0),))]
-"""The methods that register a batch, with what they take behind it."""
+"""The methods that register a batch, with what they take after it."""
 
 Row = tuple[int, int]
 """(key hash, flags) of one entry."""

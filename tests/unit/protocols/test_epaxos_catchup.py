@@ -273,7 +273,7 @@ def test_what_an_answer_has_overtaken_is_asked_for_in_another_way() -> None:
 
 
 def test_answers_that_somebody_else_was_faster_with_are_answers() -> None:
-    """What is behind them on that link is still on its way: it is neither asked for in another way nor recovered."""
+    """Later answers on that link are still on their way: they are neither requested elsewhere nor recovered."""
     cluster = behind()
     cluster.wait(RETRY_US)
     query = cluster.sites[2].protocol.query

@@ -40,7 +40,7 @@ def elected(incarnation: Incarnation, voter: Incarnation, term: int) -> list[Sen
 def appends(
     incarnation: Incarnation, term: int, index: int, entry_term: int, *, prev_term: int = 0, commit: int = 0
 ) -> Sent:
-    """The entry at `index`; with `entry_term` 0, a heartbeat behind `index - 1`."""
+    """The entry at `index`; with `entry_term` 0, a heartbeat after `index - 1`."""
     payload: Payload | None = NOP if entry_term else None
     message = AppendEntries(
         term=term,

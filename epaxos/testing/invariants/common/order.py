@@ -14,7 +14,7 @@ from epaxos.testing.invariants.base import FinalState, Invariant
 
 
 class EqualOrder(Invariant):
-    """Each key gets the same sequence of writes, and each read comes behind the same number of them."""
+    """Each key gets the same sequence of writes, and each read comes after the same number of them."""
 
     name = "equal_order"
     reason = "It is what replication means; and a restart that replays another order has changed acknowledged history."

@@ -53,7 +53,7 @@ class RegisteredForEver(Invariant):
     def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
         if isinstance(message, PreAcceptOK):
             if (incarnation.replica, message.id) not in self._answered:
-                # It need not name later ids of the same lane. Their coordinator has ordered them behind this one.
+                # It need not name later ids of the same lane. Their coordinator has ordered them after this one.
                 lane, dep = message.id.lane, message.dep
                 self._answer(incarnation, message.id, dep, (*dep[:lane], MAX_SLOT, *dep[lane + 1 :]))
         elif isinstance(message, PreAccept):

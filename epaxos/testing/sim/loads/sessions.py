@@ -202,7 +202,7 @@ class SessionClient:
             self.later(self._connect)
 
     def gave_up(self, session: SessionId) -> None:
-        """Take note that a command was given up. Nothing behind it in a FIFO session can execute any more, so that one
+        """Take note that a command was given up. Nothing after it in a FIFO session can execute any more, so that one
         ends."""
         if not self._fifo or session != self._session:
             return
