@@ -9,7 +9,7 @@ from epaxos.protocols.interface import NEVER
 from epaxos.testing.byhand import ByHand
 
 
-def test_the_next_time_is_the_earliest_after_any_moves() -> None:
+def test_alarms_report_the_earliest_wake_time_after_any_changes() -> None:
     rng, parts = Random(0), [Sleeper() for _ in range(3)]
     alarms = Alarms(*parts)
     for _ in range(300):
@@ -17,6 +17,6 @@ def test_the_next_time_is_the_earliest_after_any_moves() -> None:
         assert alarms.next_us == min(part.wake_us for part in parts)
 
 
-def test_an_engine_has_an_alarm_for_every_kind_of_sleeper() -> None:
+def test_the_engine_has_an_alarm_for_every_subclass_of_sleeper() -> None:
     sleepers = ByHand(1).sites[0].engine._alarms.sleepers
     assert set(map(type, sleepers)) == set(Sleeper.__subclasses__())

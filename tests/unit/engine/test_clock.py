@@ -24,38 +24,38 @@ def time_s(n: int, own_s: int, *others_s: int, newest_s: int = 0) -> int:
 
 
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S, 5, -5])
-def test_one_wrong_clock_changes_nothing(wrong_s: int) -> None:
+def test_cluster_time_is_unaffected_by_one_wrong_clock(wrong_s: int) -> None:
     assert time_s(3, wrong_s, 0, 0) == time_s(3, 0, wrong_s, 0) == time_s(3, 0, 0, wrong_s) == 0
     assert time_s(5, wrong_s, 1, -1, 0, 0) == 0
 
 
-def test_there_is_no_time_before_a_majority_has_told_its_own() -> None:
+def test_cluster_time_is_unknown_until_a_majority_has_reported_its_clocks() -> None:
     assert time_s(3, 0) == time_s(5, 0, 0) == -T_S
     assert time_s(1, 0) == time_s(3, 0, 0) == time_s(5, 0, 0, 0) == 0
 
 
-def test_of_two_clocks_the_slower_counts_unless_it_is_behind_the_log() -> None:
+def test_cluster_time_takes_the_slower_of_two_clocks_unless_it_lags_the_log() -> None:
     assert time_s(3, 0, DAY_S) == time_s(3, DAY_S, 0) == 0
     assert time_s(3, 0, -DAY_S) == -DAY_S
     assert time_s(3, 0, -DAY_S, newest_s=T_S - 60) == time_s(3, -DAY_S, 0, newest_s=T_S - 60) == 0
 
 
-def test_a_clock_that_is_slightly_behind_the_log_does_not_yield_to_one_that_is_far_ahead() -> None:
+def test_cluster_time_prefers_a_clock_slightly_behind_the_log_to_a_clock_far_ahead() -> None:
     assert time_s(3, 0, DAY_S, newest_s=T_S + 1) == time_s(3, DAY_S, 0, newest_s=T_S + 1) == 0
 
 
 @pytest.mark.parametrize("idle_s", [0, DAY_S // 2 + 1, DAY_S - 3_600])
-def test_a_clock_that_is_far_behind_the_log_never_counts(idle_s: int) -> None:
+def test_cluster_time_ignores_a_clock_that_is_far_behind_the_log(idle_s: int) -> None:
     """A lock that got its time would expire as soon as the third voter is heard."""
     assert time_s(3, 0, -DAY_S, newest_s=T_S - idle_s) == time_s(3, -DAY_S, 0, newest_s=T_S - idle_s) == 0
 
 
-def test_a_clock_outside_of_the_format_counts_as_its_end() -> None:
+def test_cluster_time_is_clamped_to_the_range_of_its_format() -> None:
     assert ClusterClock(1).time_ms(Now(0, -DAY_S * 10**6), 0) == 1
     assert ClusterClock(1).time_ms(Now(0, 1 << 60), 0) == TIME_MAX
 
 
-def test_after_a_sleep_the_peers_have_to_tell_their_clocks_again() -> None:
+def test_cluster_time_is_unknown_after_a_host_suspend_until_peers_report_again() -> None:
     clock = ClusterClock(3)
     clock.look(Now(0, 10**12))
     clock.on_peer_clock(1, 10**12)
@@ -69,7 +69,7 @@ def test_after_a_sleep_the_peers_have_to_tell_their_clocks_again() -> None:
     assert clock.time_ms(woken, 0) == 10**9 + 7_200_000
 
 
-def test_a_replica_knows_how_far_its_clock_is_off() -> None:
+def test_a_replica_knows_the_offset_of_its_clock_from_cluster_time() -> None:
     clock = ClusterClock(3)
     assert clock.ahead_us(Now(1, 5)) is None
     clock.on_peer_clock(1, 0)
@@ -78,7 +78,7 @@ def test_a_replica_knows_how_far_its_clock_is_off() -> None:
     assert clock.ahead_us(Now(10, 3)) == -7
 
 
-def test_what_a_peer_says_last_counts() -> None:
+def test_cluster_time_uses_the_latest_clock_reading_of_each_peer() -> None:
     clock = ClusterClock(2)
     clock.on_peer_clock(1, 5_000_000)
     clock.on_peer_clock(1, 7_000_000)
@@ -86,7 +86,7 @@ def test_what_a_peer_says_last_counts() -> None:
     assert clock.time_ms(Now(1_000_000, 10_000_000), 0) == 8_000
 
 
-def test_a_reading_of_uncertain_age_moves_an_offset_no_further_than_it_must() -> None:
+def test_a_clock_reading_of_uncertain_age_moves_the_offset_no_further_than_necessary() -> None:
     clock, now = ClusterClock(3), Now(0, 1_000)
     clock.look(now)
     for offset_us, age_us_max, ahead_us in [(200, 900, 0), (500, 100, 400), (0, 5_000, 400), (700, 5_000, 300)]:
@@ -95,7 +95,7 @@ def test_a_reading_of_uncertain_age_moves_an_offset_no_further_than_it_must() ->
         assert clock.ahead_us(now) == ahead_us
 
 
-def test_the_time_for_the_protocol_allows_for_the_way_of_each_reading() -> None:
+def test_protocol_time_corrects_each_clock_reading_for_its_network_delay() -> None:
     clock, now = ClusterClock(3), Now(0, 5_000_000)
     for peer, rtt_us in ((1, 60_000), (2, 200_000)):
         clock.on_peer_clock(peer, 9_000_000 - rtt_us // 2)

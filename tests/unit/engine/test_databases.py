@@ -24,7 +24,7 @@ def restarted(old: Rig, database: Kept, **limits: int) -> Rig:
     return rig
 
 
-def test_it_commits_when_all_that_was_executed_is_durable() -> None:
+def test_the_database_commits_only_when_all_executed_commands_are_durable_in_the_log() -> None:
     database = Kept()
     rig = Rig(database=database)
     decide(rig, 1)
@@ -39,7 +39,7 @@ def test_it_commits_when_all_that_was_executed_is_durable() -> None:
     assert database.commits == [0, 2], "there is nothing new"
 
 
-def test_execution_waits_for_a_sync_when_the_database_is_far_behind() -> None:
+def test_execution_waits_for_a_sync_when_the_database_has_too_many_uncommitted_commands() -> None:
     database = Kept()
     rig = Rig(database=database, uncommitted_commands=2)
     decide(rig, 1, 2)
@@ -50,7 +50,7 @@ def test_execution_waits_for_a_sync_when_the_database_is_far_behind() -> None:
     assert len(rig.machine.applied) == 3 and database.commits == [0, 2]
 
 
-def test_a_restart_applies_only_what_the_database_lacks() -> None:
+def test_a_restart_applies_only_the_commands_that_the_database_lacks() -> None:
     old = Rig()
     decide(old, 1, 2, 3)
     old.turn(at_us=5_000)
@@ -64,7 +64,7 @@ def test_a_restart_applies_only_what_the_database_lacks() -> None:
         assert rig.machine.applied[-1] == batch(4)
 
 
-def test_a_log_that_ends_before_the_database_is_refused() -> None:
+def test_a_start_refuses_a_database_that_is_ahead_of_the_log() -> None:
     old = Rig()
     decide(old, 1, 2, 3)
     old.turn(at_us=5_000)
@@ -73,7 +73,7 @@ def test_a_log_that_ends_before_the_database_is_refused() -> None:
         restarted(old, Kept(4))
 
 
-def test_a_long_replay_commits_on_the_way_and_goes_on_without_a_wait() -> None:
+def test_a_long_replay_commits_the_database_periodically_and_execution_then_continues_at_once() -> None:
     old = Rig()
     decide(old, *range(1, 8))
     old.turn(at_us=5_000)

@@ -61,7 +61,7 @@ def submit(waiter: Waiter, packed: bytes | None = None, *, connection_id: int = 
     return Submit(waiter, connection_id, packed or run(), 1, deadline_us)
 
 
-def test_clients_that_leave_together_are_forgotten_in_one_pass() -> None:
+def test_cancelling_many_clients_at_once_takes_one_pass_over_the_queue() -> None:
     """If each of them looked at the commands of all others, this would take minutes, and nothing else is served."""
     rig, waiters = Rig(), [Waiter() for _ in range(60_000)]
     rig.does(Start)  # without credit every command waits
@@ -74,7 +74,7 @@ def test_clients_that_leave_together_are_forgotten_in_one_pass() -> None:
     assert not any(waiter.heard for waiter in waiters)
 
 
-def test_the_first_turn_starts_the_protocol_and_hands_out_its_effects() -> None:
+def test_the_first_engine_turn_starts_the_protocol() -> None:
     rig = Rig()
     out = rig.turn()
     (start,) = rig.puppet.events
@@ -82,7 +82,7 @@ def test_the_first_turn_starts_the_protocol_and_hands_out_its_effects() -> None:
     assert out.write is None and out.sends == [] and out.wake_us is None
 
 
-def test_a_command_goes_from_submit_to_reply() -> None:
+def test_a_submitted_command_is_proposed_decided_applied_and_answered() -> None:
     rig, waiter = Rig(), Waiter()
     rig.turn()
     rig.turn(submit(waiter), at_us=10)
@@ -97,7 +97,7 @@ def test_a_command_goes_from_submit_to_reply() -> None:
     assert rig.engine.status()["executed"] == 1
 
 
-def test_nothing_leaves_before_it_is_durable() -> None:
+def test_messages_and_decisions_wait_until_earlier_records_are_durable() -> None:
     rig = Rig()
     message = TimeoutNow(term=1)
     rig.does(
@@ -114,7 +114,7 @@ def test_nothing_leaves_before_it_is_durable() -> None:
     assert rig.puppet.of(Durable) == [Durable(mark=1)]
 
 
-def test_a_driver_of_an_earlier_release_may_report_a_sync_as_durable() -> None:
+def test_the_engine_accepts_a_durable_event_from_the_driver_of_an_earlier_release() -> None:
     rig = Rig()
     rig.does(Start, Save(puts=((b"x", b"1"),), write_seq=7))
     rig.turn()
@@ -122,7 +122,7 @@ def test_a_driver_of_an_earlier_release_may_report_a_sync_as_durable() -> None:
     assert rig.puppet.of(Durable) == [Durable(mark=7)]
 
 
-def test_timers_wake_the_protocol_once() -> None:
+def test_a_protocol_timer_fires_once_unless_it_is_cleared() -> None:
     rig = Rig()
     rig.does(Start, SetTimer(timer="a", at_us=50), SetTimer(timer="b", at_us=20), SetTimer(timer="c", at_us=10))
     rig.does(PeerUp, ClearTimer(timer="c"))
@@ -134,7 +134,7 @@ def test_timers_wake_the_protocol_once() -> None:
     assert rig.puppet.of(Wake) == [Wake(timer="b"), Wake(timer="a")]
 
 
-def test_what_the_protocol_settles_is_told() -> None:
+def test_a_rejection_by_the_protocol_reaches_the_client_once() -> None:
     rig, waiter = Rig(), Waiter()
     rig.turn()
     rig.turn(submit(waiter))
@@ -145,7 +145,7 @@ def test_what_the_protocol_settles_is_told() -> None:
     assert waiter.heard == [Rejected]
 
 
-def test_a_cancelled_or_late_waiter_hears_no_result() -> None:
+def test_a_cancelled_or_timed_out_client_gets_no_result() -> None:
     rig, cancelled, late = Rig(), Waiter(), Waiter()
     rig.turn()
     rig.turn(submit(cancelled), submit(late, connection_id=2, deadline_us=100))
@@ -158,7 +158,7 @@ def test_a_cancelled_or_late_waiter_hears_no_result() -> None:
     assert cancelled.heard == [] and late.heard == [Unknown]
 
 
-def test_a_batch_has_the_soonest_deadline_of_its_commands_and_a_batch_of_reads_the_last() -> None:
+def test_a_write_batch_takes_the_earliest_deadline_of_its_commands_and_a_read_batch_the_latest() -> None:
     rig = Rig(ReadingPuppet())
     rig.turn()
     for flags in (0, READ):
@@ -170,7 +170,7 @@ def test_a_batch_has_the_soonest_deadline_of_its_commands_and_a_batch_of_reads_t
     assert (propose.deadline_us, read.deadline_us) == (1_000, 9_000_000)
 
 
-def test_a_disk_that_is_behind_holds_up_peers_first_and_then_clients() -> None:
+def test_a_disk_backlog_first_pauses_peers_and_then_rejects_clients() -> None:
     rig, early, late = Rig(), Waiter(), Waiter()
     assert not rig.turn(Backlog(PEERS_WAIT_PERCENT - 1)).peers_wait
     assert rig.turn(Backlog(CLIENTS_WAIT_PERCENT - 1), submit(early)).peers_wait
@@ -199,7 +199,7 @@ def test_a_full_disk_refuses_writes_of_clients_until_there_is_room() -> None:
     assert writer.heard == [Rejected] and len(rig.puppet.of(Propose)) == 4
 
 
-def test_a_barrier_is_ordered_answered_and_not_applied() -> None:
+def test_a_barrier_is_ordered_and_answered_but_not_applied() -> None:
     rig, waiter = Rig(), Waiter()
     rig.turn()
     rig.turn(submit(waiter, pack_barrier()))
@@ -216,7 +216,7 @@ def test_a_machine_that_raises_stops_the_replica() -> None:
         rig.turn()
 
 
-def test_reads_are_served_when_execution_has_reached_their_order() -> None:
+def test_a_read_is_served_once_execution_reaches_its_position_in_the_order() -> None:
     rig, waiter = Rig(ReadingPuppet()), Waiter()
     rig.turn()
     rig.turn(submit(waiter, run(flags=READ)))
@@ -233,7 +233,7 @@ def test_reads_are_served_when_execution_has_reached_their_order() -> None:
     assert waiter.heard == [(0, 1, b"1")], "a read is answered once"
 
 
-def test_blocked_execution_is_reported_after_a_while_and_again() -> None:
+def test_blocked_execution_is_reported_to_the_protocol_repeatedly_until_it_resumes() -> None:
     rig = Rig(blocked_us=100)
     rig.does(Start, Learn(id=id_(1), batch=batch(1)), Decide(id=id_(2), payload=batch(2), order=2))
     out = rig.turn()
@@ -262,7 +262,7 @@ def applied_rig() -> Rig:
     return rig
 
 
-def test_the_log_gives_durable_entries_and_resumes_behind_a_cursor() -> None:
+def test_the_log_returns_only_durable_entries_and_resumes_after_a_cursor() -> None:
     rig = Rig()
     rig.puppet.decisions = {id_(1): (batch(1, b"p1"), 1)}
     rig.does(Start, Decide(id=id_(1), payload=batch(1, b"p1"), order=1))
@@ -277,7 +277,7 @@ def test_the_log_gives_durable_entries_and_resumes_behind_a_cursor() -> None:
     assert entries[0].cursor < entries[1].cursor <= rig.turn().delivered
 
 
-def test_a_restart_applies_again_what_was_applied_and_goes_on_behind_it() -> None:
+def test_a_restart_replays_applied_batches_and_does_not_apply_them_twice() -> None:
     old = applied_rig()
     rig = Rig(disk=old.disk.crash())
     rig.puppet.decisions = old.puppet.decisions
@@ -296,14 +296,14 @@ def test_a_restart_applies_again_what_was_applied_and_goes_on_behind_it() -> Non
     assert [entry.payload for entry in rig.engine.entries(0, 10)] == [b"p1", b"p2", b"p3"]
 
 
-def test_apply_applied_records_without_their_decisions_are_refused() -> None:
+def test_replay_raises_on_applied_records_whose_decisions_are_missing() -> None:
     old = applied_rig()
     rig = Rig(disk=old.disk.crash())
     with pytest.raises(StorageError, match=r"0\.1"):
         list(rig.engine.replay())
 
 
-def test_a_batch_of_an_earlier_incarnation_is_applied_and_answered_to_nobody() -> None:
+def test_a_batch_of_an_earlier_incarnation_is_applied_without_a_reply() -> None:
     rig = Rig()
     mine = Batch.of(BatchNumber(0, 0, 1), run())
     rig.does(Start, Decide(id=id_(1), payload=mine, order=1))
@@ -311,7 +311,7 @@ def test_a_batch_of_an_earlier_incarnation_is_applied_and_answered_to_nobody() -
     assert rig.machine.applied == [mine] and out.executions == []
 
 
-def test_shutting_down_answers_everybody() -> None:
+def test_engine_shutdown_gives_every_waiting_client_an_outcome() -> None:
     rig, proposed, waiting = Rig(), Waiter(), Waiter()
     rig.does(Start, Credit(n=1))
     rig.turn()
@@ -329,8 +329,8 @@ class LaterEcho(Echo):
         return {NEW_OP: 2}
 
 
-def test_a_command_waits_for_the_cluster_version_that_it_came_with() -> None:
-    """Its neighbours in a run do not, and neither does a transaction around it count as known."""
+def test_a_command_is_rejected_below_the_cluster_version_that_introduced_it() -> None:
+    """The other commands of its submission are admitted. A transaction that contains it is rejected too."""
     rig = Rig(machine=LaterEcho())
     old, new = (Entry(0x01, 0, b"a", b""),), (Entry(NEW_OP, 0, b"b", b""),)
     around = (Entry(0x50, 0, b"b", b""), *new)
@@ -347,7 +347,7 @@ def test_a_command_waits_for_the_cluster_version_that_it_came_with() -> None:
     assert unpack_commands(rig.puppet.of(Propose)[1].batch.packed) == [old, new, around, old]  # type: ignore[attr-defined]
 
 
-def test_a_message_is_lost_below_the_cluster_version_that_it_came_with() -> None:
+def test_a_message_is_not_sent_below_the_cluster_version_that_introduced_it() -> None:
     class Later(Message):
         since = 2
 
@@ -358,7 +358,7 @@ def test_a_message_is_lost_below_the_cluster_version_that_it_came_with() -> None
         assert rig.turn(Version(version), PeerUp(peer=1)).sends == sent
 
 
-def test_writes_that_wait_for_a_quorum_are_not_looked_at_in_every_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_that_wait_for_a_quorum_are_not_rescanned_in_every_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = ByHand(3)
     cluster.turn(0, PeerDown(peer=1), PeerDown(peer=2))
     write = cluster.submit(0, set_("k", "1"))

@@ -71,7 +71,7 @@ class Cluster(ByHand):
 
 
 @PROTOCOLS
-def test_a_key_that_a_read_saw_gone_stays_gone_whatever_the_clocks_say(protocol: str) -> None:
+def test_a_key_that_was_read_as_expired_stays_expired_when_clocks_go_back(protocol: str) -> None:
     cluster = Cluster(protocol)
     assert cluster.ask(0, set_("k", "v"), command("expire k 60")) == b"+OK\r\n:1\r\n"
     assert cluster.ask(1, get("k"), command("ttl k")) == b"$1\r\nv\r\n:59\r\n"
@@ -83,7 +83,7 @@ def test_a_key_that_a_read_saw_gone_stays_gone_whatever_the_clocks_say(protocol:
 
 
 @PROTOCOLS
-def test_one_clock_that_jumps_a_day_ends_no_key(protocol: str) -> None:
+def test_one_clock_that_jumps_by_a_day_expires_no_key(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "v"), command("expire k 60"))
     for jump_us in (DAY_US, -DAY_US):
@@ -92,7 +92,8 @@ def test_one_clock_that_jumps_a_day_ends_no_key(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_the_neighbours_of_a_read_that_is_proposed_again_are_answered_once(protocol: str) -> None:
+def test_other_commands_in_the_batch_of_a_reproposed_read_are_answered_once(protocol: str) -> None:
+    """A read that finds an expired key is proposed again, as a write that removes the key."""
     cluster = Cluster(protocol)
     cluster.ask(0, mset(a="1", b="2", c="3"), command("pexpire a 1"), command("pexpire c 1"))
     found = cluster.ask(1, get("b"), get("a"), append("d", "x"), get("b"), get("c"), get("c"), get("b"))
@@ -101,7 +102,7 @@ def test_the_neighbours_of_a_read_that_is_proposed_again_are_answered_once(proto
 
 
 @PROTOCOLS
-def test_a_transaction_that_only_reads_is_proposed_again_as_a_whole(protocol: str) -> None:
+def test_a_read_only_transaction_that_finds_an_expired_key_is_reproposed_as_a_whole(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, mset(a="1", b="2"), command("pexpire a 1"))
     reads = exec_command(Op.EXEC, Op.WATCH, bytes(WATCHER_BYTES), (), [get("b"), get("a")])
@@ -110,7 +111,7 @@ def test_a_transaction_that_only_reads_is_proposed_again_as_a_whole(protocol: st
 
 
 @PROTOCOLS
-def test_a_read_that_is_proposed_again_comes_before_later_writes_of_its_connection(protocol: str) -> None:
+def test_a_reproposed_read_executes_before_later_writes_of_its_connection(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "old"), command("pexpire k 1"))
     read = cluster.send(1, get("k"))
@@ -123,7 +124,7 @@ def test_a_read_that_is_proposed_again_comes_before_later_writes_of_its_connecti
 @PROTOCOLS
 @pytest.mark.parametrize("write", ["del b", "flushall"])
 @pytest.mark.parametrize("together", [True, False])
-def test_a_read_that_finds_an_ended_key_comes_before_later_writes_of_its_other_keys(
+def test_a_read_that_finds_an_expired_key_executes_before_later_writes_to_its_other_keys(
     protocol: str, write: str, together: bool
 ) -> None:
     cluster = Cluster(protocol)
@@ -138,7 +139,7 @@ def test_a_read_that_finds_an_ended_key_comes_before_later_writes_of_its_other_k
 
 
 @PROTOCOLS
-def test_a_read_of_an_ended_key_comes_before_a_later_write_of_the_whole_state(protocol: str) -> None:
+def test_a_read_of_an_expired_key_executes_before_a_later_script_that_may_write_any_key(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.send(0, set_("a", "old"), command("pexpire a 1"))
     cluster.heal(500_000)
@@ -148,7 +149,7 @@ def test_a_read_of_an_ended_key_comes_before_a_later_write_of_the_whole_state(pr
 
 
 def test_a_write_waits_for_an_earlier_read_of_its_connection_that_is_decided_and_blocked() -> None:
-    """The read depends on a command that sets the end of the key, which is not decided yet."""
+    """The read depends on an undecided command that sets the expiry time of the key."""
     cluster = Cluster("epaxos")
     cluster.ask(0, set_("k", "old"))
 
@@ -169,7 +170,7 @@ def test_a_write_waits_for_an_earlier_read_of_its_connection_that_is_decided_and
 
 
 @PROTOCOLS
-def test_reads_beside_commands_of_sessions_are_proposed_again_too(protocol: str) -> None:
+def test_a_read_of_an_expired_key_is_reproposed_from_a_batch_with_session_commands(protocol: str) -> None:
     cluster = Cluster(protocol)
     session = cluster.sites[0].engine.new_session()
     opening = Waiter()
@@ -182,7 +183,9 @@ def test_reads_beside_commands_of_sessions_are_proposed_again_too(protocol: str)
 
 
 @pytest.mark.parametrize("order", list(permutations(["copy", "write", "ended", "read"])), ids="-".join)
-def test_a_void_command_shifts_no_outcome_in_a_batch_with_an_ended_key(order: tuple[str, ...]) -> None:
+def test_a_duplicate_session_command_does_not_shift_replies_in_a_batch_with_an_expired_key(
+    order: tuple[str, ...],
+) -> None:
     """The machine never sees the copy of a command, so its positions are not those of the batch."""
     cluster = Cluster("epaxos")
     session = cluster.sites[0].engine.new_session()
@@ -204,7 +207,7 @@ def test_a_void_command_shifts_no_outcome_in_a_batch_with_an_ended_key(order: tu
 
 
 @PROTOCOLS
-def test_keys_that_nobody_touches_are_removed_in_the_background(protocol: str) -> None:
+def test_expired_keys_that_nobody_reads_are_removed_in_the_background(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, mset(a="1", b="2", c="3", d="4"), *(command(f"pexpire {key} 1500") for key in "abc"))
     assert cluster.ask(1, command("dbsize")) == b":4\r\n"
@@ -216,14 +219,14 @@ def test_keys_that_nobody_touches_are_removed_in_the_background(protocol: str) -
     assert len({b"".join(state) for state in cluster.states()}) == 1
 
 
-def test_a_removal_of_short_keys_fits_the_smallest_batch() -> None:
+def test_a_background_removal_of_short_expired_keys_fits_the_smallest_batch() -> None:
     cluster = Cluster("epaxos")
     cluster.ask(0, *(each for key in range(300) for each in (set_(f"{key}", "v"), command(f"pexpire {key} 1500"))))
     removal = cluster.sites[0].machine.removal(10**9, 0, 1, 2048, ())
     assert 2000 < sum(ENTRY.size + len(entry.key) for entry in removal) <= 2048
 
 
-def test_a_renewed_lifetime_survives_a_removal_under_way() -> None:
+def test_a_key_whose_expiry_was_cancelled_survives_a_background_removal_in_flight() -> None:
     cluster = Cluster("epaxos")
     cluster.ask(0, set_("k", "v"), command("pexpire k 1500"))
     removal = cluster.sites[0].machine.removal(10**9, 0, 1, 100, ())
@@ -233,8 +236,8 @@ def test_a_renewed_lifetime_survives_a_removal_under_way() -> None:
 
 
 @PROTOCOLS
-def test_a_snapshot_says_how_late_it_was(protocol: str) -> None:
-    """Of two clocks the slower one counts, unless it is behind that."""
+def test_a_snapshot_preserves_the_newest_cluster_time_across_a_restart(protocol: str) -> None:
+    """Of two clocks the slower counts, unless it lags that time."""
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "v"), command("expire k 60"))
     cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
@@ -247,7 +250,7 @@ def test_a_snapshot_says_how_late_it_was(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_lifetimes_wait_until_the_clocks_of_a_majority_are_known(protocol: str) -> None:
+def test_expire_commands_wait_until_the_clocks_of_a_majority_are_known(protocol: str) -> None:
     cluster = ByHand(3, protocol=protocol)
     for i in range(3):
         cluster.measure(i, 10_000, 10_000, 10_000)
@@ -265,7 +268,7 @@ def test_lifetimes_wait_until_the_clocks_of_a_majority_are_known(protocol: str) 
     assert waiting.replies == [b":1\r\n"]
 
 
-def test_lifetimes_are_refused_below_their_cluster_version() -> None:
+def test_expire_commands_are_rejected_below_their_cluster_version() -> None:
     cluster = Cluster("epaxos")
     cluster.turn(0, Version(1))
     assert cluster.ask(0, command("expire k 60")).startswith(b"too_new")

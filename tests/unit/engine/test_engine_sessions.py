@@ -59,7 +59,7 @@ def ready(protocol: str, **limits: int) -> Cluster:
 
 
 @PROTOCOLS
-def test_a_command_sent_again_elsewhere_takes_effect_once_and_has_one_result(protocol: str) -> None:
+def test_a_session_command_retried_at_another_replica_takes_effect_once_with_the_same_result(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     first = cluster.send(0, session, 1, INCR)
@@ -74,7 +74,7 @@ def test_a_command_sent_again_elsewhere_takes_effect_once_and_has_one_result(pro
 
 
 @PROTOCOLS
-def test_two_copies_in_one_batch_share_the_result(protocol: str) -> None:
+def test_two_copies_of_a_session_command_in_one_batch_share_the_result(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     waiters = [Waiter(), Waiter()]
@@ -86,7 +86,7 @@ def test_two_copies_in_one_batch_share_the_result(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_an_outcome_that_was_unknown_is_learned_by_asking_again(protocol: str) -> None:
+def test_retrying_a_session_command_resolves_its_unknown_outcome(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     lost = cluster.send(0, session, 1, INCR, timeout_us=1)
@@ -99,8 +99,8 @@ def test_an_outcome_that_was_unknown_is_learned_by_asking_again(protocol: str) -
 
 
 @PROTOCOLS
-def test_a_straggler_of_a_closed_session_is_void(protocol: str) -> None:
-    """S42."""
+def test_a_late_command_of_a_closed_session_is_rejected_without_effect(protocol: str) -> None:
+    """Scenario S42."""
     cluster = ready(protocol)
     session = cluster.open()
     cluster.send(1, session, 7, INCR, low_watermark=6)
@@ -114,7 +114,7 @@ def test_a_straggler_of_a_closed_session_is_void(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_commands_of_a_session_and_others_share_batches(protocol: str) -> None:
+def test_session_commands_and_plain_commands_can_share_a_batch(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     waiter = Waiter()
@@ -127,7 +127,7 @@ def test_commands_of_a_session_and_others_share_batches(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_users_see_neither_void_commands_nor_the_engine_s_own(protocol: str) -> None:
+def test_the_log_shows_neither_duplicate_session_commands_nor_internal_commands(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     for number in (1, 1, 2):
@@ -144,7 +144,7 @@ def test_users_see_neither_void_commands_nor_the_engine_s_own(protocol: str) -> 
 
 
 @PROTOCOLS
-def test_the_table_survives_a_restart_of_everybody(protocol: str) -> None:
+def test_the_session_table_survives_a_restart_of_all_replicas(protocol: str) -> None:
     cluster = ready(protocol)
     session = cluster.open()
     cluster.send(0, session, 1, INCR)
@@ -176,7 +176,7 @@ def test_a_fifo_session_refuses_a_number_out_of_order(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_a_session_that_is_idle_for_long_ends_everywhere(protocol: str) -> None:
+def test_an_idle_session_expires_at_all_replicas(protocol: str) -> None:
     cluster = ready(protocol, session_idle_ms=2_000)
     idle, busy = cluster.open(), cluster.open(1)
     for number in range(1, 8):
@@ -187,7 +187,7 @@ def test_a_session_that_is_idle_for_long_ends_everywhere(protocol: str) -> None:
     assert len(cluster.tables()) == 1
 
 
-def test_the_sessions_of_a_replica_that_is_gone_are_ended_by_others() -> None:
+def test_sessions_of_a_dead_replica_are_expired_by_the_other_replicas() -> None:
     cluster = ready("epaxos", session_idle_ms=2_000)
     session = cluster.open(2)
     cluster.crash(2)
@@ -197,7 +197,7 @@ def test_the_sessions_of_a_replica_that_is_gone_are_ended_by_others() -> None:
     assert [session in site.engine.applier.sessions for site in cluster.sites[:2]] == [False] * 2
 
 
-def test_a_further_session_is_refused_until_an_idle_one_has_made_room() -> None:
+def test_a_new_session_is_rejected_at_the_session_limit_until_an_idle_session_is_evicted() -> None:
     cluster = ready("epaxos", sessions=2, session_idle_ms=60_000)
     first, second = cluster.open(0), cluster.open(1)
     refused = cluster.submit_packed(0, pack_open(SECRET, cluster.sites[0].engine.new_session()))

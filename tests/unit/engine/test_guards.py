@@ -44,7 +44,7 @@ NEWER = 99
     ],
     ids=["snapshots", "verdicts", "compaction", "epoch"],
 )
-def test_a_record_of_a_newer_release_is_not_read_as_one_of_this(key: bytes, record: list[object]) -> None:
+def test_a_start_refuses_a_record_written_by_a_newer_release(key: bytes, record: list[object]) -> None:
     cluster = ByHand(1)
     write(cluster, A)
     disk = cluster.sites[A].disk
@@ -56,7 +56,7 @@ def test_a_record_of_a_newer_release_is_not_read_as_one_of_this(key: bytes, reco
 
 
 @pytest.mark.parametrize(("epoch", "lane"), [(1, 0), (0, 3)], ids=["another epoch", "no voter's lane"])
-def test_a_learner_applies_no_scc_that_is_not_of_its_epoch(epoch: int, lane: int) -> None:
+def test_a_learner_refuses_a_pulled_scc_that_does_not_belong_to_its_epoch(epoch: int, lane: int) -> None:
     cluster = cluster_of(spare=1)
     write(cluster, A)
     cluster.heal(SECOND_US)
@@ -86,7 +86,7 @@ def test_the_pieces_of_two_answers_to_one_pull_are_not_mixed() -> None:
     assert "fetch_failed" not in cluster.events(D) and cluster.states()[D] == cluster.states()[A]
 
 
-def test_a_part_of_another_snapshot_is_not_taken() -> None:
+def test_a_snapshot_fetch_ignores_parts_of_another_snapshot() -> None:
     cluster = half_fetched("epaxos")
     fetcher = cluster.sites[2].engine.checkpoints.fetcher
     assert fetcher.transfer is not None and fetcher.source is not None
@@ -110,7 +110,7 @@ def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
 
 
 @pytest.mark.parametrize(("site", "words"), [(B, "state"), (D, "not a voter")], ids=["reset", "learner"])
-def test_a_replica_that_cannot_execute_a_stop_proposes_none(site: int, words: str) -> None:
+def test_a_replica_that_cannot_execute_an_epoch_change_refuses_to_propose_it(site: int, words: str) -> None:
     cluster = cluster_of(spare=1)
     checkpoint(cluster, A)
     cluster.restart(D)
@@ -150,7 +150,7 @@ class _Fragile:
 
 
 @pytest.mark.parametrize("path", ["write", "session", "stale"])
-def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path: str) -> None:
+def test_a_command_whose_state_machine_raises_has_an_unknown_outcome(path: str) -> None:
     cluster, waiter = Breaking(1, batch_age_us=0), Waiter()
     session = cluster.sites[A].engine.new_session()
     cluster.submit_packed(A, pack_open(SECRET, session, fifo=False), Waiter())
@@ -166,7 +166,7 @@ def test_the_client_of_a_command_at_which_the_machine_raises_hears_unknown(path:
 
 @pytest.mark.parametrize("n", range(2, 8))
 @pytest.mark.parametrize("me", [0, None], ids=["voter", "learner"])
-def test_a_state_is_agreed_or_outvoted_by_exactly_a_majority_of_the_voters(n: int, me: int | None) -> None:
+def test_a_snapshot_digest_is_agreed_or_outvoted_by_exactly_a_majority_of_voters(n: int, me: int | None) -> None:
     same, other = SnapshotCopies(me, n), SnapshotCopies(me, n)
     for copies in (same, other):
         copies.on_held(me, Kept(number=1, digest=1, deleted=0))
@@ -187,7 +187,7 @@ def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
     assert gate.durable(old.write_seq) is None and gate.durable(old.write_seq + 1) == 1
 
 
-def test_a_source_vouches_for_no_scc_that_is_not_on_its_disk() -> None:
+def test_a_pull_server_vouches_only_for_sccs_that_are_durable_on_its_disk() -> None:
     """After a crash it may execute them in another order, and the requester would skip the wrong ones."""
     cluster = ByHand(spare=1, batch_age_us=0, anchor_sccs=1)
     cluster.hold_disk.add(B)

@@ -23,12 +23,12 @@ INITIAL = Configuration.founding("raft", "ABC")
 TABLE = LeaseTable((LeasedPrefix(b"eu:", ("A", "C")), LeasedPrefix(b"flags:")), 2_000_000)
 
 
-def test_a_configuration_without_a_table_has_the_released_encoding() -> None:
+def test_a_configuration_without_a_lease_table_keeps_the_released_encoding() -> None:
     released = [0, "raft", [[at, name, "", "", ""] for at, name in enumerate("ABC")], 3, "", b"", [], 0, 0, False, None]
     assert INITIAL.encode() == cbor2.dumps(released)
 
 
-def test_a_table_is_decoded_as_it_was_encoded() -> None:
+def test_a_lease_table_survives_encoding_and_decoding() -> None:
     configuration = INITIAL._replace(leases=TABLE._replace(revoked=(("C", SILENT),), is_automatic=True))
     decoded = Configuration.decode(configuration.encode())
     assert decoded == configuration
@@ -41,7 +41,7 @@ def test_a_table_is_decoded_as_it_was_encoded() -> None:
     [7, [[], 10**6, [], False], [[["k", []]], 10**6, [], False], [[[b"k", []]], 0, [], False],
      [[[b"k", []]], 10**6, [["A", "bored"]], False]],
 )  # fmt: skip
-def test_a_malformed_table_is_not_decoded(table: object) -> None:
+def test_decoding_a_malformed_lease_table_raises(table: object) -> None:
     with pytest.raises(ProtocolError):
         Configuration.decode(cbor2.dumps([*cbor2.loads(INITIAL.encode()), table]))
 
@@ -57,11 +57,11 @@ def test_a_malformed_table_is_not_decoded(table: object) -> None:
         (TABLE._replace(lease_us=LEASE_MAX_US + 1), "50 to 60000 ms"),
     ],
 )
-def test_a_bad_table_is_refused_with_its_cause(table: LeaseTable, cause: str) -> None:
+def test_an_invalid_lease_table_is_refused_with_the_reason(table: LeaseTable, cause: str) -> None:
     assert cause in INITIAL.successor()._replace(leases=table).refusal_reason(INITIAL)
 
 
-def test_the_name_of_a_removed_holder_stays_for_its_replacement() -> None:
+def test_the_lease_table_keeps_the_name_of_a_removed_holder_for_its_replacement() -> None:
     before = INITIAL._replace(leases=TABLE)
     without = before.successor(voters=before.voters[:2])
     replaced = without.successor(voters=(*without.voters, Member(NO_MEMBER, "C")))
@@ -72,7 +72,7 @@ def test_the_name_of_a_removed_holder_stays_for_its_replacement() -> None:
 @pytest.mark.parametrize(
     ("key", "holders"), [("a", "A"), ("ab", "AB"), ("abc", "ABC"), ("abd", "AB"), ("b", ""), ("ba", ""), ("c", "C")]
 )
-def test_a_write_concerns_the_holders_of_all_its_prefixes(key: str, holders: str) -> None:
+def test_a_write_involves_the_leaseholders_of_all_prefixes_of_its_key(key: str, holders: str) -> None:
     rows = {b"a": ("A",), b"ab": ("B",), b"abc": ("C",), b"c": ("C",)}
     table = LeaseTable.of(LeasedPrefix(*row) for row in rows.items())
     for lane, name in enumerate("ABC"):
@@ -82,11 +82,11 @@ def test_a_write_concerns_the_holders_of_all_its_prefixes(key: str, holders: str
         assert bool(write.keys) == key.encode().startswith(prefixes.held) == (name in holders)
 
 
-def test_the_order_of_rows_and_names_makes_no_other_table() -> None:
+def test_lease_tables_are_equal_regardless_of_the_order_of_prefixes_and_names() -> None:
     assert LeaseTable.of([LeasedPrefix(b"flags:"), LeasedPrefix(b"eu:", ("C", "A", "C"))], 2_000_000) == TABLE
     assert LeaseTable.of([]) is None
 
 
-def test_the_length_of_a_lease_follows_the_longest_round_trip() -> None:
+def test_the_default_lease_length_follows_the_longest_round_trip() -> None:
     assert [default_lease_us(us) for us in (0, 220_000, 300_000)] == [1_000_000, 1_000_000, 1_350_000]
     assert [shortest_lease_us(us) for us in (500, 220_000)] == [50_000, 880_000]

@@ -60,7 +60,7 @@ def send(cluster: ByHand, texts: list[str], *, stale: bool = False) -> Connectio
 
 @EVERY_PROTOCOL
 @pytest.mark.parametrize("seed", range(3))
-def test_a_counter_never_falls_whatever_the_order_of_messages(protocol: str, seed: int) -> None:
+def test_pipelined_reads_of_a_counter_never_go_backwards_under_any_message_order(protocol: str, seed: int) -> None:
     cluster, rng = begun(protocol), random.Random(seed)
     reads = ("get n", "get n", "mget n other", "mget n brief", "mget brief n")
     sent, packed_parts = 0, []
@@ -80,7 +80,7 @@ def test_a_counter_never_falls_whatever_the_order_of_messages(protocol: str, see
 
 
 @pytest.mark.parametrize("first", ["mget aa brief", "mget aa bb brief"])
-def test_no_read_overtakes_any_of_several_that_are_proposed_again(first: str) -> None:
+def test_no_pipelined_read_overtakes_earlier_reads_that_are_reproposed(first: str) -> None:
     """Another client creates aa and bb between the two executions of the first read. Their values are their names."""
     cluster = begun("raft")
     later = ("get aa", "get bb", "mget aa bb", "mget bb short", "keys *")
@@ -110,19 +110,19 @@ def hops(cluster: ByHand, packed_parts: list[Connection]) -> int:
 
 
 @EVERY_PROTOCOL
-def test_reads_that_arrive_one_by_one_take_no_longer_than_one(protocol: str) -> None:
+def test_pipelined_reads_that_arrive_one_by_one_take_no_more_hops_than_a_single_read(protocol: str) -> None:
     cluster = begun(protocol)
     alone = hops(cluster, [send(cluster, ["get n"])])
     assert hops(cluster, [send(cluster, ["get n"]) for _ in range(6)]) == alone
 
 
-def test_logged_and_unlogged_reads_in_turn_share_their_round_trips() -> None:
+def test_alternating_logged_and_unlogged_reads_share_their_round_trips() -> None:
     cluster = begun("epaxos")
     alone = hops(cluster, [send(cluster, ["mget n other"])])
     assert hops(cluster, [send(cluster, [text]) for text in ("get n", "mget n other") * 20]) <= 2 * alone
 
 
-def test_contended_and_free_reads_in_turn_share_a_batch() -> None:
+def test_alternating_contended_and_uncontended_reads_share_a_batch() -> None:
     cluster = begun("epaxos")
     cluster.submit(0, command("set other x"))
     cluster.pass_on(target=READER)
@@ -132,7 +132,7 @@ def test_contended_and_free_reads_in_turn_share_a_batch() -> None:
 
 
 @pytest.mark.parametrize("between", ["mget n other", "keys *"])
-def test_a_write_in_the_same_batch_overtakes_no_read_behind_an_expired_key(between: str) -> None:
+def test_a_write_does_not_overtake_reads_in_its_batch_that_follow_a_read_of_an_expired_key(between: str) -> None:
     cluster = begun("epaxos")
     cluster.submit(0, command("set brief x px 1"))
     cluster.settle()
@@ -143,7 +143,7 @@ def test_a_write_in_the_same_batch_overtakes_no_read_behind_an_expired_key(betwe
     assert cluster.sites[READER].protocol.status()["known"][READER] == 1, "no read is proposed again"
 
 
-def test_a_deferred_read_is_asked_again_in_the_next_epoch() -> None:
+def test_a_deferred_read_is_retried_in_the_next_epoch() -> None:
     cluster = begun("epaxos")
     first = send(cluster, ["get n"])
     cluster.drop()

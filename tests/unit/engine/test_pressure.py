@@ -20,7 +20,9 @@ MB = 10**6
     ],
     ids=["a tenth is left", "two reserves are left", "a small disk"],
 )
-def test_a_replica_warns_before_it_refuses_writes(size_bytes: int, low_bytes: int, full_bytes: int) -> None:
+def test_disk_pressure_becomes_a_warning_before_writes_are_refused(
+    size_bytes: int, low_bytes: int, full_bytes: int
+) -> None:
     for left_bytes, expected in [
         (size_bytes, Pressure.NONE),
         (low_bytes, Pressure.NONE),
@@ -33,7 +35,7 @@ def test_a_replica_warns_before_it_refuses_writes(size_bytes: int, low_bytes: in
         assert pressure(FreeSpace(size_bytes, left_bytes, size_bytes), GB) is expected
 
 
-def test_a_refusal_says_what_to_do() -> None:
+def test_a_refusal_for_lack_of_disk_space_says_what_to_do() -> None:
     assert refusal(FreeSpace(5 * MB, GB, GB)).reason == "no_room"
     assert "5 MB are left on the disk: delete other files" in str(refusal(FreeSpace(5 * MB, GB, GB)))
     assert "6 MB are left of limits.map_bytes: raise it" in advice(FreeSpace(GB, 6 * MB, GB))

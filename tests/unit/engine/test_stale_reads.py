@@ -58,7 +58,7 @@ def slots(message: Message) -> Vector:
 
 
 @PROTOCOLS
-def test_the_age_is_known_once_the_first_question_is_answered(protocol: str) -> None:
+def test_a_stale_read_reports_its_age_once_the_first_freshness_probe_is_answered(protocol: str) -> None:
     cluster = Cluster(protocol)
     assert cluster.look(2) == ([OLD], [None])
     cluster.heal(RETRY_US)
@@ -67,7 +67,7 @@ def test_the_age_is_known_once_the_first_question_is_answered(protocol: str) -> 
 
 
 @PROTOCOLS
-def test_a_replica_without_a_quorum_answers_and_its_state_grows_old(protocol: str) -> None:
+def test_a_stale_read_works_without_a_quorum_and_reports_a_growing_age(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.look(2)
     cluster.heal(1_000_000)
@@ -81,7 +81,7 @@ def test_a_replica_without_a_quorum_answers_and_its_state_grows_old(protocol: st
     assert reply == NEW and age_ms is not None and age_ms < 2_000
 
 
-def test_nobody_is_asked_without_stale_reads() -> None:
+def test_freshness_probes_are_sent_only_while_there_are_stale_reads() -> None:
     cluster = Cluster()
     cluster.wait(2_000_000)
     assert not cluster.pick(HighestSlots)
@@ -94,7 +94,7 @@ def test_nobody_is_asked_without_stale_reads() -> None:
     assert not cluster.pick(HighestSlots)
 
 
-def test_replicas_of_an_earlier_release_are_asked_nothing() -> None:
+def test_freshness_probes_are_not_sent_below_cluster_version_2() -> None:
     cluster = Cluster()
     cluster.turn(2, Version(1))
     cluster.look(2)
@@ -105,7 +105,7 @@ def test_replicas_of_an_earlier_release_are_asked_nothing() -> None:
     assert None not in cluster.look(2)[1]
 
 
-def test_a_link_longer_than_many_questions_still_brings_an_answer() -> None:
+def test_a_freshness_probe_is_answered_on_a_link_slower_than_many_probe_intervals() -> None:
     cluster = Cluster(freshness_ms=1)
     cluster.look(0)
     cluster.wait(300_000)
@@ -115,7 +115,7 @@ def test_a_link_longer_than_many_questions_still_brings_an_answer() -> None:
     assert age_ms is not None and age_ms <= 300
 
 
-def test_an_answer_to_an_earlier_incarnation_proves_nothing() -> None:
+def test_a_freshness_answer_to_an_earlier_incarnation_is_ignored() -> None:
     cluster = Cluster()
     cluster.look(2)
     (question,) = cluster.pick(HighestSlots, target=1)
@@ -134,7 +134,7 @@ def test_an_answer_to_an_earlier_incarnation_proves_nothing() -> None:
     assert cluster.look(2) == ([OLD], [None])
 
 
-def test_what_is_deleted_is_still_named_after_a_restart() -> None:
+def test_a_freshness_answer_includes_compacted_slots_after_a_restart() -> None:
     cluster = Cluster(checkpoint_bytes=500, log_bytes=0, away_bytes=0)
     for number in range(40):
         cluster.submit(0, set_(f"k{number}", "v"))
@@ -152,7 +152,7 @@ def test_what_is_deleted_is_still_named_after_a_restart() -> None:
     assert slots(answer.message)[0] == known
 
 
-def test_a_sleeping_machine_does_not_make_the_state_young() -> None:
+def test_the_age_of_a_stale_read_includes_the_time_that_the_host_was_suspended() -> None:
     cluster = Cluster()
     cluster.look(0)
     cluster.settle()
@@ -167,7 +167,7 @@ def test_a_sleeping_machine_does_not_make_the_state_young() -> None:
 
 
 @PROTOCOLS
-def test_an_expired_key_is_absent_at_once_without_a_quorum(protocol: str) -> None:
+def test_a_stale_read_sees_an_expired_key_as_absent_without_a_quorum(protocol: str) -> None:
     cluster = Cluster(protocol)
     for i in range(3):
         cluster.turn(i, *(Clock(peer, 0) for peer in range(3) if peer != i))
@@ -185,7 +185,7 @@ def test_an_expired_key_is_absent_at_once_without_a_quorum(protocol: str) -> Non
 
 
 @pytest.mark.parametrize("first", ["get k", "keys *"])
-def test_a_transaction_that_meets_an_expired_key_still_sees_all_other_keys(first: str) -> None:
+def test_a_stale_transaction_that_meets_an_expired_key_still_sees_all_other_keys(first: str) -> None:
     cluster, waiter = Cluster(), Waiter()
     for i in range(3):
         cluster.turn(i, *(Clock(peer, 0) for peer in range(3) if peer != i))
@@ -202,7 +202,7 @@ def test_a_transaction_that_meets_an_expired_key_still_sees_all_other_keys(first
 
 
 @PROTOCOLS
-def test_a_stale_read_has_its_place_between_the_writes_of_its_connection(protocol: str) -> None:
+def test_a_stale_read_is_ordered_between_the_writes_of_its_connection(protocol: str) -> None:
     cluster, waiter = Cluster(protocol), Waiter()
     cluster.submit(2, set_("k", "new"), connection_id=7)
     cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)
@@ -213,7 +213,7 @@ def test_a_stale_read_has_its_place_between_the_writes_of_its_connection(protoco
 
 
 @PROTOCOLS
-def test_without_a_quorum_a_stale_read_is_answered_as_the_write_before_it_fails(protocol: str) -> None:
+def test_a_stale_read_without_a_quorum_is_answered_once_the_write_before_it_fails(protocol: str) -> None:
     cluster, waiter, other = Cluster(protocol), Waiter(), Waiter()
     write = cluster.submit(2, set_("k", "new"), connection_id=7, timeout_us=1_000_000)
     cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)
@@ -231,7 +231,7 @@ def test_a_deferred_stale_read_is_rejected_when_the_replica_shuts_down() -> None
     assert [type(error) for error in waiter.errors] == [Rejected]
 
 
-def test_the_age_stays_small_beside_a_hung_disk() -> None:
+def test_the_age_of_stale_reads_stays_small_while_the_disk_of_a_peer_hangs() -> None:
     cluster = Cluster()
     cluster.hold_disk.add(0)
     cluster.submit(0, set_("x", "1"))
@@ -242,7 +242,7 @@ def test_the_age_stays_small_beside_a_hung_disk() -> None:
     assert age_ms is not None and age_ms < 2_000
 
 
-def test_a_stale_read_changes_nothing_and_leaves_nothing() -> None:
+def test_a_stale_read_changes_no_state_and_leaves_nothing_in_flight() -> None:
     cluster = Cluster()
     before = cluster.states()
     executed = cluster.sites[1].engine.status()["executed"]
@@ -256,7 +256,7 @@ def test_a_stale_read_changes_nothing_and_leaves_nothing() -> None:
     assert (status["executed"], status["in_flight"], status["pending"]) == (executed, 0, 0)
 
 
-def test_a_replica_without_the_cluster_clock_serves_no_expired_key() -> None:
+def test_a_stale_read_hides_expired_keys_even_without_the_cluster_clock() -> None:
     cluster = Cluster()
     cluster.turn(0, Clock(1, 0), Clock(2, 0))
     cluster.submit(0, command("pexpire k 5000"))
@@ -269,7 +269,7 @@ def test_a_replica_without_the_cluster_clock_serves_no_expired_key() -> None:
     assert cluster.look(1)[0] == [NIL]
 
 
-def test_stale_reads_at_one_moment_draw_different_members() -> None:
+def test_stale_srandmember_calls_at_the_same_instant_draw_different_members() -> None:
     cluster, waiter = Cluster(), Waiter()
     cluster.submit(0, command("sadd s a b c"))
     cluster.heal(1_000_000)
