@@ -121,7 +121,7 @@ class Held(NamedTuple):
     """The PreAccept of a scheduled instance, which this replica holds until the instance's agreed time."""
 
     until_us: int
-    """The cluster time at which the instance is registered."""
+    """The time at which this replica will enter the instance into its conflict index, on the cluster clock."""
     late_us: int
     """How long after its agreed time, `process_at`, the PreAccept arrived. Negative if it arrived in time."""
     message: PreAccept
@@ -184,7 +184,7 @@ class Recovery:
     """True if a replica could report only some of its competitors. An unreported competitor may still rule the
     candidate out (W6)."""
     scheduled: frozenset[InstanceId] = frozenset()
-    """The competitors in `against` that are scheduled instances (L6).
+    """The conflicting instances in `against` that are scheduled for an agreed time, and not immediate (L6).
 
     The coordinator of an immediate competitor registered its own instance first, and so cannot have agreed with the
     candidate. The coordinator of a scheduled competitor may have agreed, so these are weaker evidence against it.

@@ -301,7 +301,9 @@ class Recoverer:
 
     @_or_abstain
     def _test_candidate(self, instance: Instance) -> None:
-        """Ask every replica that answered Recover to validate the candidate (R4). Without one, propose a NOP (R3).
+        """Ask every replica that answered Recover to validate the candidate (R4), or propose a NOP if there is none.
+
+        The candidate is the value that may have been decided on the fast path (R3).
 
         If there is no candidate, too few replicas agreed for a fast decision, so no client has had a reply. The request
         repeats the kind and quorum with which the coordinator submitted the instance. Validators register the instance
@@ -421,7 +423,7 @@ class Recoverer:
                         state.tell(peer, other)
 
     def _judge(self, instance: Instance) -> bool:
-        """Propose a value if the competitors allow a verdict. Return whether they did."""
+        """Propose a value if the state of the conflicting instances allows a verdict. Return True if it proposed."""
         recovery = instance.recovery
         assert recovery is not None
         found = verdict.from_competitors(self.state, instance.id, recovery)

@@ -164,7 +164,10 @@ def _from_late_unanimous_answers(state: State, id_: InstanceId, recovery: Recove
 
 
 def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
-    """True if a competitor rules the candidate out, by its decision (W1) or by its evidence (W3).
+    """True if the conflicting instance `other` proves that `id_` was not decided fast, so that it becomes a NOP.
+
+    The proof is either a decision of `other` that does not depend on `id_` (W1), or the number of replicas that agreed
+    with `other` (W3).
 
     Say that the recoveries of x (`id_`) and y (`other`) wait for each other, among five replicas. The recovery of y
     announces that k = 2 replicas, C and D, agreed with y without x. The coordinator of y, B, had not seen x either.
