@@ -76,7 +76,9 @@ async def come_back(cluster: VirtualCluster[Padded], writes_per_s: int) -> tuple
     return trio.current_time() - began_s, sent_bytes() - before_bytes
 
 
-async def test_a_fetch_fills_the_link(cluster_text: ClusterText, protocol: str, autojump_clock: MockClock) -> None:
+async def test_a_snapshot_fetch_uses_the_bandwidth_of_the_link(
+    cluster_text: ClusterText, protocol: str, autojump_clock: MockClock
+) -> None:
     config = configured(cluster_text(3), protocol, checkpoint_bytes=MB, log_bytes=0, away_bytes=0)
     async with open_cluster(config, Padded) as cluster:
         await miss(cluster, [500_000] * 6, 25 * MB)
@@ -87,7 +89,7 @@ async def test_a_fetch_fills_the_link(cluster_text: ClusterText, protocol: str, 
 
 
 @pytest.mark.parametrize("sizes", [[500_000] * 16, [*[100] * 20, *[100_000] * 20] * 4], ids=["large", "mixed"])
-async def test_the_log_crosses_a_slow_link_once(
+async def test_catch_up_sends_the_log_over_a_slow_link_only_once(
     cluster_text: ClusterText, protocol: str, sizes: list[int], autojump_clock: MockClock
 ) -> None:
     async with open_cluster(configured(cluster_text(3), protocol), Padded) as cluster:

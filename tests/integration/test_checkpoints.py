@@ -18,7 +18,7 @@ pytestmark = pytest.mark.trio
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_a_replica_that_was_away_for_too_long_fetches_the_state(
+async def test_a_replica_that_was_down_too_long_fetches_a_snapshot(
     cluster_text: ClusterText, protocol: str, autojump_clock: MockClock
 ) -> None:
     config = small(cluster_text(3), protocol)
@@ -35,7 +35,7 @@ async def test_a_replica_that_was_away_for_too_long_fetches_the_state(
         assert cluster.machines["IR"].commands == cluster.machines["CA"].commands
 
 
-async def test_a_replica_that_is_missed_a_little_reads_the_log(
+async def test_a_replica_that_missed_only_a_little_catches_up_from_the_log(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
     config = small(cluster_text(3), away_bytes=64 * KIB * KIB)
@@ -48,7 +48,7 @@ async def test_a_replica_that_is_missed_a_little_reads_the_log(
         assert not cluster.failures
 
 
-async def test_the_log_that_users_iterate_says_where_it_begins(
+async def test_a_consumer_of_a_compacted_log_is_told_the_first_available_cursor(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
     async with running(small(cluster_text(3))) as cluster:
@@ -79,7 +79,7 @@ class Unsaved(History):
         raise NotImplementedError
 
 
-async def test_replicas_go_on_if_their_machine_cannot_be_saved(
+async def test_replicas_keep_running_if_their_machine_cannot_be_saved(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
     async with running(small(cluster_text(3)), Unsaved) as cluster:
@@ -91,7 +91,7 @@ async def test_replicas_go_on_if_their_machine_cannot_be_saved(
         assert len(cluster.machines["CA"].commands) == 50
 
 
-async def test_replicas_that_were_all_reset_name_the_way_back(
+async def test_status_suggests_undoing_the_reset_if_all_replicas_were_reset(
     cluster_text: ClusterText, autojump_clock: MockClock
 ) -> None:
     async with open_cluster(small(cluster_text(2)), History) as cluster:

@@ -57,7 +57,7 @@ async def replace_disk(cluster, name):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_entries_and_offsets_outlive_every_disk(autojump_clock, cluster_text, protocol):
+async def test_log_entries_and_offsets_survive_the_replacement_of_every_disk(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol, log_bytes=100 * MIB), PlainLog) as cluster:
         await append(list(cluster.replicas.values()), range(30))
         before = await by_offset(cluster.replicas["CA"])
@@ -79,7 +79,9 @@ async def test_entries_and_offsets_outlive_every_disk(autojump_clock, cluster_te
 
 
 @pytest.mark.trio
-async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_it(autojump_clock, cluster_text):
+async def test_a_repair_that_shortens_the_log_history_raises_an_alarm_until_the_disk_is_replaced(
+    autojump_clock, cluster_text
+):
     async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
         await append([cluster.replicas["CA"]], range(30))
         await trio.sleep(5)
@@ -101,7 +103,7 @@ async def test_a_repair_shortens_one_history_with_an_alarm_and_a_new_disk_mends_
 
 
 @pytest.mark.trio
-async def test_a_damaged_mark_of_a_plain_log_is_written_again(autojump_clock, cluster_text):
+async def test_a_damaged_plain_log_marker_record_is_rewritten(autojump_clock, cluster_text):
     async with running(small(cluster_text(1)), PlainLog) as cluster:
         await append([cluster.replicas["CA"]], range(3))
         await cluster.stop("CA")
@@ -113,7 +115,9 @@ async def test_a_damaged_mark_of_a_plain_log_is_written_again(autojump_clock, cl
 
 @pytest.mark.trio
 @pytest.mark.parametrize("down", ["CA", "VA"])
-async def test_a_fetched_history_outlives_a_reset_whose_room_is_lost(autojump_clock, cluster_text, monkeypatch, down):
+async def test_a_reset_replica_fetches_the_whole_log_history_although_its_report_of_free_space_is_lost(
+    autojump_clock, cluster_text, monkeypatch, down
+):
     async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
         async with trio.open_nursery() as nursery:  # each replica gets its own order
             for at, replica in enumerate(cluster.replicas.values()):
@@ -134,7 +138,7 @@ async def test_a_fetched_history_outlives_a_reset_whose_room_is_lost(autojump_cl
 
 
 @pytest.mark.trio
-async def test_a_history_that_a_lower_limit_has_cut_is_a_warning_until_it_fills(autojump_clock, cluster_text):
+async def test_a_log_history_cut_by_a_lower_limit_causes_a_warning_until_it_has_refilled(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=400 * KIB), PlainLog) as cluster:
         for log_bytes, numbers in ((0, range(30)), (400 * KIB, ())):
             assert not cluster.events("VA", "history_short")
@@ -152,7 +156,7 @@ async def test_a_history_that_a_lower_limit_has_cut_is_a_warning_until_it_fills(
 
 
 @pytest.mark.trio
-async def test_a_fetched_history_is_trimmed_like_any_other(autojump_clock, cluster_text):
+async def test_a_fetched_log_history_is_trimmed_at_the_retention_limit(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=200 * KIB), PlainLog) as cluster:
         await append([cluster.replicas["CA"]], range(40))
         await replace_disk(cluster, "IR")
@@ -169,7 +173,7 @@ async def test_a_fetched_history_is_trimmed_like_any_other(autojump_clock, clust
 
 
 @pytest.mark.trio
-async def test_the_position_of_a_quiet_key_moves_on_and_passes_no_entry(autojump_clock, cluster_text):
+async def test_a_consumer_of_an_idle_key_advances_its_position_without_skipping_an_entry(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=100 * KIB), PlainLog) as cluster:
         ca, va, _ = cluster.replicas.values()
         await ca.propose_many([(b"one", [b"quiet"]), (b"two", [b"quiet", b"a"])])
@@ -190,7 +194,9 @@ async def test_the_position_of_a_quiet_key_moves_on_and_passes_no_entry(autojump
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_a_cursor_is_refused_as_an_offset_and_a_true_offset_waits(autojump_clock, cluster_text, protocol):
+async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_but_waits_for_a_valid_offset(
+    autojump_clock, cluster_text, protocol
+):
     async with running(small(cluster_text(3), protocol, log_bytes=100 * MIB), PlainLog) as cluster:
         ca = cluster.replicas["CA"]
         await cluster.stop("IR")
@@ -206,7 +212,7 @@ async def test_a_cursor_is_refused_as_an_offset_and_a_true_offset_waits(autojump
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("role", ["voter", "read replica"])
-async def test_a_cursor_is_refused_as_an_offset_once_a_replica_is_in_touch(
+async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_once_its_replica_reconnects(
     autojump_clock, cluster_text, protocol, role
 ):
     text = cluster_text(3) if role == "voter" else cluster_text(4) + "read_replica = true\n"
@@ -241,7 +247,9 @@ class Strict(History):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_every_proposal_is_replicated_and_a_refused_one_says_so(autojump_clock, cluster_text, protocol):
+async def test_the_log_holds_every_proposal_and_marks_those_that_the_machine_refused(
+    autojump_clock, cluster_text, protocol
+):
     async with running(small(cluster_text(3), protocol, log_bytes=MIB), Strict) as cluster:
         await cluster.replicas["CA"].propose_many([(command, [b"k"]) for command in (b"one", b"no", b"two")])
         await cluster.replicas["CA"].propose(b"names no written key", reads=[b"k"])
@@ -265,7 +273,7 @@ async def ended_by_offset(replica):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("source", ["backup", "recover"])
-async def test_a_restore_has_all_entries_and_gives_no_lost_offset_again(configure, source):
+async def test_a_restored_log_has_all_entries_of_the_backup_and_never_reuses_a_lost_offset(configure, source):
     config = configure(1, ARCHIVE)
     async with opened(config, "CA", "old", PlainLog) as replica:
         await append([replica], range(30))
@@ -291,7 +299,7 @@ async def test_a_restore_has_all_entries_and_gives_no_lost_offset_again(configur
 
 
 @pytest.mark.trio
-async def test_a_machine_loads_from_a_backup_the_entries_beside_a_skipped_one(configure):
+async def test_load_state_applies_the_other_entries_of_a_batch_with_a_skipped_entry(configure):
     config, payloads = configure(1), [b"one", b"two", b"three"]
     async with opened(config, "CA", "old", PlainLog) as replica:
         await replica.propose_many([(payload, [b"k"]) for payload in payloads])
@@ -330,7 +338,7 @@ async def test_a_second_restore_of_one_backup_gives_higher_offsets_than_the_firs
     assert offsets[1] >> 32 > (offsets[0] >> 32) + 3_000
 
 
-def test_threads_and_asyncio_poll_and_have_a_position(configure):
+def test_blocking_and_asyncio_consumers_can_poll_and_report_their_position(configure):
     config = configure(1)
     with opened(config, "CA", "data", PlainLog, io.StringIO()) as replica:
         entries = replica.log(key=b"k")

@@ -78,7 +78,7 @@ def check(executor: Any, oracle: Oracle, sccs: list[SccIds], rng: random.Random,
 @both
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 1 << 32))
-def test_after_every_call_all_is_as_the_definition_says(version: Any, seed: int) -> None:
+def test_the_graph_executor_agrees_with_a_brute_force_oracle_after_every_call(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
     executor, oracle, sccs = version(case.n), Oracle(case.n), list[SccIds]()
     for call in case.calls:
@@ -91,7 +91,7 @@ def test_after_every_call_all_is_as_the_definition_says(version: Any, seed: int)
 
 
 @pytest.mark.parametrize("seed", range(0, 300, 100))
-def test_both_versions_return_the_same_sccs_in_the_same_order(seed: int) -> None:
+def test_compiled_and_pure_executors_return_the_same_sccs_in_the_same_order(seed: int) -> None:
     for each in range(seed, seed + 100):
         case = scenario(each)
         executors = [version(case.n) for version in VERSIONS.values()]
@@ -104,7 +104,9 @@ def test_both_versions_return_the_same_sccs_in_the_same_order(seed: int) -> None
 @both
 @settings(max_examples=100, deadline=None)
 @given(seed=st.integers(0, 1 << 32), shuffles=st.lists(st.integers(0, 1 << 32), min_size=4, max_size=4))
-def test_conflicting_ids_execute_in_one_order_however_they_arrive(version: Any, seed: int, shuffles: list[int]) -> None:
+def test_conflicting_instances_execute_in_the_same_order_regardless_of_arrival_order(
+    version: Any, seed: int, shuffles: list[int]
+) -> None:
     case = scenario(seed, whole=True)
     oracle = Oracle(case.n)
     for id_ in case.payloads:
@@ -124,7 +126,7 @@ def test_conflicting_ids_execute_in_one_order_however_they_arrive(version: Any, 
 
 @both
 @pytest.mark.parametrize("seed", range(12))
-def test_every_arrival_order_of_a_small_set_gives_the_same_order(version: Any, seed: int) -> None:
+def test_every_arrival_order_of_five_instances_gives_the_same_execution_order(version: Any, seed: int) -> None:
     rng = random.Random(seed)
     ids = [A1, B1, C1, A2, B2]
     batches = {id_: some_batch(rng, 2) for id_ in ids}
@@ -156,7 +158,7 @@ def assert_nothing_left(executor: Any, n: int) -> None:
 
 
 @both
-def test_s21_a_nop_in_the_middle_leaves_the_outer_ones_ordered(version: Any) -> None:
+def test_s21_two_conflicting_commands_stay_ordered_when_the_instance_between_them_is_a_nop(version: Any) -> None:
     executor = version(3)
     assert executor.decide([(C1, write(7), (1, 1, 0))]) == []
     assert executor.missing() == (A1, B1)
@@ -166,7 +168,9 @@ def test_s21_a_nop_in_the_middle_leaves_the_outer_ones_ordered(version: Any) -> 
 
 @both
 @pytest.mark.parametrize("start", range(4))
-def test_s22_every_start_gives_the_order_of_ids(version: Any, start: int) -> None:
+def test_s22_a_cycle_executes_in_id_order_regardless_of_which_instance_is_decided_first(
+    version: Any, start: int
+) -> None:
     a, b, c, d = ids = [id_at(lane, 1) for lane in range(4)]
     deps = {a: (0, 0, 1, 1), b: (1, 0, 1, 1), c: (0, 1, 0, 1), d: (1, 1, 1, 0)}
     order = ids[start:] + ids[:start]
@@ -175,7 +179,7 @@ def test_s22_every_start_gives_the_order_of_ids(version: Any, start: int) -> Non
 
 
 @both
-def test_s23_with_a_window_components_stay_small_and_all_executes(version: Any) -> None:
+def test_s23_a_proposal_window_keeps_sccs_small_and_every_command_executes(version: Any) -> None:
     """Each new command enters the dependencies of the one before it, which is decided only then."""
     n, window, rounds = 3, 4, 50
     executor, sccs = version(n), list[SccIds]()
@@ -199,7 +203,7 @@ def test_s23_with_a_window_components_stay_small_and_all_executes(version: Any) 
 
 
 @both
-def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(version: Any) -> None:
+def test_s39_restoring_whole_executed_sccs_preserves_the_order_of_the_remaining_instances(version: Any) -> None:
     x, y, z, later = A1, C1, B1, A2
     decisions = [
         (x, write(1, 3), (0, 1, 0)),
@@ -218,7 +222,9 @@ def test_s39_what_ran_as_whole_sccs_leaves_the_order_of_the_rest(version: Any) -
 @both
 @settings(max_examples=50, deadline=None)
 @given(seed=st.integers(0, 1 << 32), data=st.data())
-def test_a_restart_between_sccs_changes_no_order(version: Any, seed: int, data: st.DataObject) -> None:
+def test_a_restart_between_sccs_does_not_change_the_execution_order(
+    version: Any, seed: int, data: st.DataObject
+) -> None:
     case = scenario(seed, whole=True)
     decisions = [case.decision(id_) for id_ in sorted(case.payloads)]
     sccs = version(case.n).decide(decisions)
@@ -237,7 +243,7 @@ def test_a_restart_between_sccs_changes_no_order(version: Any, seed: int, data: 
 
 @both
 @pytest.mark.parametrize("seed", range(100))
-def test_to_resume_from_a_frontier_is_to_restore_its_ids(version: Any, seed: int) -> None:
+def test_resuming_from_a_frontier_is_equivalent_to_restoring_its_instance_ids(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
     before = [id_ for id_ in case.payloads if rng.random() < 0.5]
     early = [(id_, payload) for id_, payload in case.payloads.items() if payload is not NOP and rng.random() < 0.3]
@@ -257,7 +263,7 @@ def test_to_resume_from_a_frontier_is_to_restore_its_ids(version: Any, seed: int
 
 
 @both
-def test_a_high_watermark_is_resumed_at_once(version: Any) -> None:
+def test_the_executor_resumes_from_a_very_high_watermark_at_once(version: Any) -> None:
     executor, high = version(2), MAX_SLOT - 2
     executor.resume(Frontier((high, 0), frozenset({id_at(0, high + 2)})))
     assert executor.reached((high, 0), write(7))
@@ -271,14 +277,14 @@ def test_a_high_watermark_is_resumed_at_once(version: Any) -> None:
 
 
 @both
-def test_a_known_id_that_does_not_conflict_is_not_waited_for(version: Any) -> None:
+def test_execution_does_not_wait_for_a_known_dependency_that_does_not_conflict(version: Any) -> None:
     executor = version(2)
     executor.learn(A1, write(1))
     assert executor.decide([(B1, write(2), (1, 0))]) == [[B1]]
 
 
 @both
-def test_what_learning_sets_free_comes_out_of_the_next_decide(version: Any) -> None:
+def test_instances_unblocked_by_learning_a_batch_are_returned_by_the_next_decide(version: Any) -> None:
     executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     assert executor.missing() == (A1,)
@@ -289,7 +295,7 @@ def test_what_learning_sets_free_comes_out_of_the_next_decide(version: Any) -> N
 
 
 @both
-def test_an_unknown_id_that_turns_out_to_conflict_is_waited_for_by_name(version: Any) -> None:
+def test_an_unknown_dependency_that_turns_out_to_conflict_stays_missing_until_it_is_decided(version: Any) -> None:
     executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     executor.learn(A1, write(2))
@@ -299,7 +305,7 @@ def test_an_unknown_id_that_turns_out_to_conflict_is_waited_for_by_name(version:
 
 
 @both
-def test_everything_waited_for_directly_is_missing_at_once(version: Any) -> None:
+def test_missing_lists_all_direct_dependencies_that_block_execution(version: Any) -> None:
     executor = version(3)
     executor.learn(A1, write(7))
     executor.learn(A2, write(8))
@@ -309,7 +315,7 @@ def test_everything_waited_for_directly_is_missing_at_once(version: Any) -> None
 
 
 @both
-def test_only_the_lowest_gaps_of_a_lane_are_named_and_the_next_ones_follow(version: Any) -> None:
+def test_missing_lists_only_the_lowest_gaps_of_a_lane_and_then_the_next_gaps(version: Any) -> None:
     executor, far = version(2), 3 * GAPS_MAX
     assert executor.decide([(B1, write(7), (far, 0))]) == []
     assert executor.missing() == tuple(id_at(0, slot) for slot in range(1, GAPS_MAX + 1))
@@ -318,7 +324,7 @@ def test_only_the_lowest_gaps_of_a_lane_are_named_and_the_next_ones_follow(versi
 
 
 @both
-def test_a_cycle_that_waits_in_its_middle_is_not_stuck(version: Any) -> None:
+def test_a_dependency_cycle_that_waits_for_an_unknown_instance_executes_once_it_is_decided(version: Any) -> None:
     """Both wait for the same unknown id, each parked through the other."""
     executor = version(3)
     assert executor.decide([(A1, write(1), (0, 1, 0))]) == []
@@ -329,7 +335,7 @@ def test_a_cycle_that_waits_in_its_middle_is_not_stuck(version: Any) -> None:
 
 
 @both
-def test_a_component_met_again_in_the_same_walk_is_over(version: Any) -> None:
+def test_an_executed_scc_that_the_same_traversal_meets_again_is_not_executed_twice(version: Any) -> None:
     """The walk from A2 executes {A1, B1}, which saw each other on its stack; then C1 comes upon them once more."""
     decisions = [
         (A2, write(7), (1, 1, 1)),
@@ -341,7 +347,7 @@ def test_a_component_met_again_in_the_same_walk_is_over(version: Any) -> None:
 
 
 @both
-def test_reads_commute(version: Any) -> None:
+def test_a_read_does_not_wait_for_other_reads_but_a_write_does(version: Any) -> None:
     executor = version(3)
     executor.learn(A1, read(7))
     assert executor.decide([(B1, read(7), (1, 0, 0))]) == [[B1]]
@@ -362,7 +368,7 @@ def test_reads_commute(version: Any) -> None:
         (WHOLE | READ, Batch.of(NAME, pack_barrier()), True),
     ],
 )
-def test_what_touches_the_whole_state_meets_everything_both_ways(
+def test_a_whole_state_command_conflicts_with_keyed_commands_in_both_directions(
     version: Any, flags: int, other: Batch, conflict: bool
 ) -> None:
     whole = batch(((0, flags),))
@@ -377,7 +383,7 @@ def test_what_touches_the_whole_state_meets_everything_both_ways(
 
 
 @both
-def test_a_repeated_decision_is_ignored(version: Any) -> None:
+def test_the_graph_executor_ignores_a_repeated_decision(version: Any) -> None:
     executor = version(2)
     assert executor.decide([(B1, write(7), (1, 0)), (B1, write(7), (1, 0))]) == []
     assert executor.decide([(B1, write(7), (1, 0))]) == []
@@ -389,7 +395,7 @@ def test_a_repeated_decision_is_ignored(version: Any) -> None:
 
 
 @both
-def test_the_executed_set_is_a_watermark_and_a_tail(version: Any) -> None:
+def test_the_executed_set_is_a_watermark_plus_the_instances_beyond_it(version: Any) -> None:
     executor = version(2)
     executor.decide([(A2, write(1), zero(2)), (B1, write(2), zero(2)), (id_at(0, 4), NOP, zero(2))])
     assert executor.executed().watermark == (0, 1)
@@ -400,7 +406,7 @@ def test_the_executed_set_is_a_watermark_and_a_tail(version: Any) -> None:
 
 
 @both
-def test_contended_is_one_byte_a_command(version: Any) -> None:
+def test_contended_returns_one_flag_byte_for_each_command(version: Any) -> None:
     executor = version(2)
     executor.learn(A1, batch(((1, 0),), ((2, READ), (3, 0))))
     commands = run(((1, READ),), ((9, 0),), ((2, READ),), ((2, 0),), ((9, 0), (3, READ)), ((0, WHOLE | READ),))
@@ -408,7 +414,7 @@ def test_contended_is_one_byte_a_command(version: Any) -> None:
 
 
 @both
-def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(version: Any) -> None:
+def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_command_writes_it(version: Any) -> None:
     executor = version(2)
     twice = batch(((5, READ),), ((5, 0),), ((5, READ),))
     executor.learn(A1, read(5))
@@ -424,7 +430,9 @@ def test_a_key_named_twice_in_a_batch_counts_as_written_if_either_writes(version
 
 @both
 @pytest.mark.parametrize("order", [(0,), (0, 0, 0), (0, -1), (0, MAX_SLOT + 1), (0, 1 << 64), 1, ()])
-def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(version: Any, order: Any) -> None:
+def test_the_executor_refuses_a_malformed_dependency_vector_before_it_changes_any_state(
+    version: Any, order: Any
+) -> None:
     executor = version(2)
     with pytest.raises(ValueError, match="not a vector of 2"):
         executor.decide([(A1, write(7), zero(2)), (B1, write(7), order)])
@@ -437,7 +445,7 @@ def test_an_order_that_is_no_vector_is_refused_before_anything_is_taken(version:
 
 @both
 @pytest.mark.parametrize("id_", [id_at(2, 1), id_at(-1, 1), id_at(0, 0), id_at(0, 1 << 64), InstanceId(1, 1, 0)])
-def test_an_id_without_a_place_is_refused(version: Any, id_: InstanceId) -> None:
+def test_the_executor_refuses_an_instance_id_that_is_out_of_range(version: Any, id_: InstanceId) -> None:
     executor = version(2)
     executor.learn(B1, write(7))
     with pytest.raises(ValueError, match=r"no place|not of epoch 0"):
@@ -447,7 +455,7 @@ def test_an_id_without_a_place_is_refused(version: Any, id_: InstanceId) -> None
 
 
 @both
-def test_ids_of_any_one_epoch_are_taken(version: Any) -> None:
+def test_the_executor_accepts_instance_ids_of_an_epoch_other_than_0(version: Any) -> None:
     executor = version(2)
     first, second = InstanceId(3, 1, 0), InstanceId(3, 1, 1)
     assert executor.decide([(second, write(7), (1, 0))]) == []
@@ -456,7 +464,7 @@ def test_ids_of_any_one_epoch_are_taken(version: Any) -> None:
 
 
 @both
-def test_nothing_is_restored_after_the_first_decision(version: Any) -> None:
+def test_restore_is_refused_after_the_first_decision(version: Any) -> None:
     executor = version(2)
     executor.restore([A1, A1])
     executor.decide([])
@@ -465,7 +473,7 @@ def test_nothing_is_restored_after_the_first_decision(version: Any) -> None:
 
 
 @both
-def test_nothing_is_resumed_after_the_first_restored_id_or_decision(version: Any) -> None:
+def test_resume_is_refused_after_a_restore_or_a_decision(version: Any) -> None:
     for begin in (lambda executor: executor.restore([A2]), lambda executor: executor.decide([])):
         executor = version(2)
         begin(executor)
@@ -483,7 +491,9 @@ def test_nothing_is_resumed_after_the_first_restored_id_or_decision(version: Any
         (Frontier((1, 1), frozenset({id_at(2, 3)})), "no place"),
     ],
 )
-def test_a_frontier_of_other_lanes_is_refused_and_changes_nothing(version: Any, frontier: Frontier, match: str) -> None:
+def test_resume_refuses_a_frontier_with_the_wrong_lanes_and_changes_nothing(
+    version: Any, frontier: Frontier, match: str
+) -> None:
     executor = version(2)
     with pytest.raises(ValueError, match=match):
         executor.resume(frontier)
@@ -491,7 +501,7 @@ def test_a_frontier_of_other_lanes_is_refused_and_changes_nothing(version: Any, 
 
 
 @both
-def test_bytes_that_are_no_run_are_refused(version: Any) -> None:
+def test_the_executor_refuses_malformed_packed_commands(version: Any) -> None:
     executor = version(2)
     cut = run(((1, 0),), ((2, 0),))[:-1]
     with pytest.raises(ProtocolError):
@@ -501,7 +511,7 @@ def test_bytes_that_are_no_run_are_refused(version: Any) -> None:
 
 
 @both
-def test_an_executor_has_at_least_one_lane(version: Any) -> None:
+def test_the_executor_refuses_zero_lanes(version: Any) -> None:
     with pytest.raises(ValueError, match="0 lanes"):
         version(0)
 
@@ -534,7 +544,7 @@ LONG = 50_000
 @pytest.mark.parametrize("n", [1, 5])
 @both
 @pytest.mark.thorough
-def test_a_chain_executes_in_order_however_it_arrives(
+def test_a_dependency_chain_executes_in_order_regardless_of_arrival_order(
     version: Any, n: int, kind: str, arrival: str, learned: bool
 ) -> None:
     run_chain(version, kind, DEEP, n, arrival, learned)
@@ -543,7 +553,7 @@ def test_a_chain_executes_in_order_however_it_arrives(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["hot", "links"])
 @both
-def test_a_long_chain_executes_in_order(version: Any, kind: str) -> None:
+def test_a_long_dependency_chain_executes_in_order(version: Any, kind: str) -> None:
     """Backward: the last id to arrive sets all of them free, in one walk."""
     run_chain(version, kind, LONG, 5, "backward", learned=False)
 
@@ -560,19 +570,21 @@ def run_component(version: Any, kind: str, size: int, arrival: str) -> None:
 @both
 @pytest.mark.parametrize("arrival", ARRIVALS)
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_is_one_scc_however_it_arrives(version: Any, kind: str, arrival: str) -> None:
+def test_a_dependency_cycle_executes_as_one_scc_regardless_of_arrival_order(
+    version: Any, kind: str, arrival: str
+) -> None:
     run_component(version, kind, DEEP, arrival)
 
 
 @pytest.mark.slow
 @both
 @pytest.mark.parametrize("kind", ["hot", "ring"])
-def test_a_component_of_20_000_ids_is_one_scc(version: Any, kind: str) -> None:
+def test_a_dependency_cycle_of_20_000_instances_executes_as_one_scc(version: Any, kind: str) -> None:
     run_component(version, kind, 20_000, "shuffled")
 
 
 @both
-def test_ids_of_many_keys_come_and_go(version: Any) -> None:
+def test_the_executor_tracks_the_keys_of_a_large_batch_and_releases_them_after_execution(version: Any) -> None:
     """The keys of a blocked batch are known, and forgotten once it has executed."""
     executor, many = version(2), 5_000
     big = batch(*(((key, 0),) for key in range(many)))

@@ -17,14 +17,14 @@ DECISIONS = [(index_id(index), payload, index) for index, payload in enumerate([
 ORDER = [[id_] for id_, _, _ in DECISIONS]
 
 
-def test_ids_execute_by_index_in_whatever_order_they_are_decided() -> None:
+def test_the_total_order_executor_executes_by_log_index_regardless_of_decision_order() -> None:
     for decisions in itertools.permutations(DECISIONS):
         executor = TotalExecutor(2)
         assert list(itertools.chain(*(executor.decide([decision]) for decision in decisions))) == ORDER
         assert executor.waiting() == 0
 
 
-def test_what_is_above_a_gap_waits() -> None:
+def test_entries_after_a_gap_in_the_log_wait_for_the_missing_entry() -> None:
     executor = TotalExecutor(2)
     assert executor.decide(DECISIONS[1:]) == []
     assert (executor.waiting(), executor.missing(), executor.executed().watermark) == (3, (), (0, 0))
@@ -32,7 +32,7 @@ def test_what_is_above_a_gap_waits() -> None:
     assert executor.executed() == Frontier((4, 0), frozenset())
 
 
-def test_a_repeated_decision_is_ignored() -> None:
+def test_the_total_order_executor_ignores_a_repeated_decision() -> None:
     executor = TotalExecutor(2)
     assert executor.decide([DECISIONS[1], DECISIONS[1]]) == []
     assert executor.decide([DECISIONS[1]]) == []
@@ -40,7 +40,7 @@ def test_a_repeated_decision_is_ignored() -> None:
     assert executor.decide(DECISIONS[:2]) == [] and executor.waiting() == 0
 
 
-def test_a_snapshot_and_restored_ids_are_the_first_of_the_log() -> None:
+def test_the_total_order_executor_continues_after_a_snapshot_and_restored_ids() -> None:
     executor = TotalExecutor(2)
     executor.resume(Frontier((1, 0), frozenset()))
     executor.restore(ORDER[1])
@@ -48,7 +48,7 @@ def test_a_snapshot_and_restored_ids_are_the_first_of_the_log() -> None:
     assert executor.decide(DECISIONS) == ORDER[2:]
 
 
-def test_no_command_is_contended() -> None:
+def test_the_total_order_executor_reports_no_command_as_contended() -> None:
     executor = TotalExecutor(2)
     executor.learn(index_id(1), batch(((1, 0),)))
     executor.decide(DECISIONS[1:])
@@ -58,6 +58,6 @@ def test_no_command_is_contended() -> None:
 @pytest.mark.parametrize(
     ("id_", "order"), [(id_at(1, 1), 1), (index_id(2), 1), (index_id(0), 0), (index_id(1), (1, 1)), (index_id(1), "1")]
 )
-def test_an_id_that_is_not_that_of_its_index_is_refused(id_: Any, order: Any) -> None:
+def test_the_total_order_executor_refuses_an_id_that_does_not_match_its_log_index(id_: Any, order: Any) -> None:
     with pytest.raises(ValueError, match="duty 7 of a protocol, Indices"):
         TotalExecutor(2).decide([(id_, write(1), order)])

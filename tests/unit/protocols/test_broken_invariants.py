@@ -27,7 +27,7 @@ def cluster():
 
 
 @pytest.mark.parametrize("kind", [Accept, Commit])
-def test_an_id_has_one_batch(cluster, kind):
+def test_a_second_batch_for_the_same_instance_id_stops_the_replica(cluster, kind):
     other = Batch.of(BatchNumber(0, 9, 9), cluster.sites[1].protocol.state.live[X].batch.packed)
     message = kind(id=X, payload=other, dep=NONE, **({"ballot": 0} if kind is Accept else {}))
     with pytest.raises(InvariantBroken, match=r"instance 0\.1 .* Batch\(0/9/9") as caught:
@@ -35,7 +35,7 @@ def test_an_id_has_one_batch(cluster, kind):
     assert foreseen(caught.value) is caught.value and exit_code(caught.value) == 1
 
 
-def test_a_ballot_never_falls_and_a_decision_never_changes(cluster):
+def test_lowering_a_ballot_or_changing_a_decision_stops_the_replica(cluster):
     state = cluster.sites[1].protocol.state
     state.promise(instance := state.live[X], 5)
     with pytest.raises(InvariantBroken, match="promises ballot 4 as PRE at 5"):
@@ -47,7 +47,7 @@ def test_a_ballot_never_falls_and_a_decision_never_changes(cluster):
         state.commit(instance, instance.batch, NONE)
 
 
-def test_a_watermark_never_falls(cluster):
+def test_lowering_a_watermark_stops_the_replica(cluster):
     protocol = cluster.sites[0].protocol
     with pytest.raises(InvariantBroken, match="became durable after slot 1"):
         protocol.coordinator.own_ack_durable(protocol.state.live[X])
@@ -56,14 +56,14 @@ def test_a_watermark_never_falls(cluster):
         protocol.step(Now(0, 0), Checkpoint(low_watermark=(0, 1, 0)))
 
 
-def test_no_preaccept_covers_a_free_slot_of_its_lane(cluster):
+def test_a_preaccept_that_depends_on_an_unused_slot_of_its_lane_stops_the_replica(cluster):
     cluster.sites[2].protocol.state.reserved = (0, 0, 1)
     with pytest.raises(InvariantBroken, match="covers a free slot"):
         cluster.submit(2, set_("k", "y"))
 
 
 @pytest.mark.parametrize("protocol", [name for name, spec in PROTOCOLS.items() if spec.has_leader])
-def test_a_term_never_falls_and_a_committed_entry_stays(protocol):
+def test_lowering_a_term_or_replacing_a_committed_entry_stops_the_replica(protocol):
     state = ByHand(3, protocol=protocol).sites[1].protocol.state
     state.enter(5)
     with pytest.raises(InvariantBroken, match="falls from 5 to 4"):
@@ -73,7 +73,7 @@ def test_a_term_never_falls_and_a_committed_entry_stays(protocol):
         state.put(1, Entry(5, NOP))
 
 
-def test_saves_are_numbered_in_their_order():
+def test_a_save_with_a_lower_sequence_number_than_the_last_stops_the_replica():
     gate = Gate(lazy_us=0)
     gate.save(Save(puts=(), write_seq=2))
     with pytest.raises(InvariantBroken, match="save 1 of the protocol follows save 2"):

@@ -92,7 +92,7 @@ def tidied(index: Any) -> int:
 
 @both
 @given(steps=STEPS)
-def test_every_answer_is_that_of_the_definition(
+def test_the_conflict_index_agrees_with_a_brute_force_model(
     index_class: Any, steps: list[tuple[str, int, int, Batch, Vector]]
 ) -> None:
     index, known = index_class(N), Registered()
@@ -118,7 +118,7 @@ def test_every_answer_is_that_of_the_definition(
 
 
 @both
-def test_a_read_takes_the_writes_and_a_write_takes_both(index_class: Any) -> None:
+def test_a_read_depends_on_writes_and_a_write_depends_on_reads_and_writes(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 5), writes(A))
     index.register(at(1, 6), reads(A))
@@ -130,7 +130,7 @@ def test_a_read_takes_the_writes_and_a_write_takes_both(index_class: Any) -> Non
 
 
 @both
-def test_what_touches_the_whole_state_conflicts_with_everything(index_class: Any) -> None:
+def test_a_whole_state_command_conflicts_with_commands_on_any_key(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 1), reads(A))
     index.register(at(1, 2), writes(B))
@@ -157,7 +157,7 @@ def test_a_batch_that_names_a_key_twice_does_not_depend_on_itself(index_class: A
 
 
 @both
-def test_the_own_lane_is_the_coordinators_word(index_class: Any) -> None:
+def test_dependencies_in_the_lane_of_an_instance_come_only_from_its_coordinator(index_class: Any) -> None:
     """Rule D2: a reordered (1, 7), (1, 5) gives (1, 5) no dependency on (1, 7)."""
     index = index_class(N)
     assert index.preaccept(at(1, 7), writes(A), (0, 5, 0)) == (0, 5, 0)
@@ -166,7 +166,7 @@ def test_the_own_lane_is_the_coordinators_word(index_class: Any) -> None:
 
 
 @both
-def test_leading_out_of_order_is_refused_and_changes_nothing(index_class: Any) -> None:
+def test_the_conflict_index_refuses_to_lead_a_slot_out_of_order_and_stays_unchanged(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 5), reads(A))
     for slot in (4, 5):
@@ -177,7 +177,7 @@ def test_leading_out_of_order_is_refused_and_changes_nothing(index_class: Any) -
 
 
 @both
-def test_registration_is_idempotent_and_takes_any_order(index_class: Any) -> None:
+def test_registration_in_the_conflict_index_is_idempotent_and_works_in_any_order(index_class: Any) -> None:
     index = index_class(N)
     for slot in (8, 3, 8, 5):
         index.register(at(2, slot), writes(A))
@@ -186,7 +186,7 @@ def test_registration_is_idempotent_and_takes_any_order(index_class: Any) -> Non
 
 
 @both
-def test_a_copy_goes_its_own_way(index_class: Any) -> None:
+def test_a_copy_of_the_conflict_index_is_independent_of_the_original(index_class: Any) -> None:
     index = index_class(N)
     for slot in range(1, 1_200):
         index.register(at(0, slot), writes(slot))
@@ -206,14 +206,14 @@ def test_a_copy_goes_its_own_way(index_class: Any) -> None:
 
 
 @both
-def test_looking_registers_nothing(index_class: Any) -> None:
+def test_querying_conflicts_registers_nothing(index_class: Any) -> None:
     index = index_class(N)
     assert index.conflicts(writes(A)) == (0, 0, 0)
     assert len(index) == 0
 
 
 @both
-def test_the_largest_slot_is_held_exactly(index_class: Any) -> None:
+def test_the_conflict_index_stores_the_largest_slot_number_exactly(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, MAX_SLOT), writes(A))
     index.register(at(1, MAX_SLOT - 1), reads(A))
@@ -223,7 +223,7 @@ def test_the_largest_slot_is_held_exactly(index_class: Any) -> None:
 
 @both
 @pytest.mark.parametrize("id_", [at(-1, 1), at(N, 1), at(0, 0), at(0, -3), at(0, MAX_SLOT + 1), at(0, 1 << 70)])
-def test_ids_that_cannot_be_are_refused(index_class: Any, id_: InstanceId) -> None:
+def test_the_conflict_index_refuses_instance_ids_that_are_out_of_range(index_class: Any, id_: InstanceId) -> None:
     index = index_class(N)
     for name, vector in REGISTERING:
         with pytest.raises(ValueError, match="no place"):
@@ -233,7 +233,7 @@ def test_ids_that_cannot_be_are_refused(index_class: Any, id_: InstanceId) -> No
 
 @both
 @pytest.mark.parametrize("vector", [(), (0, 0), (0, 0, 0, 0), (0, -1, 0), (0, MAX_SLOT + 1, 0), (0, 1 << 70, 0)])
-def test_vectors_of_another_shape_are_refused(index_class: Any, vector: Vector) -> None:
+def test_the_conflict_index_refuses_vectors_of_the_wrong_shape(index_class: Any, vector: Vector) -> None:
     index = index_class(N)
     with pytest.raises(ValueError, match="not a vector of 3 lanes"):
         index.preaccept(at(0, 1), writes(A), vector)
@@ -243,7 +243,7 @@ def test_vectors_of_another_shape_are_refused(index_class: Any, vector: Vector) 
 
 
 @both
-def test_a_batch_without_a_run_is_refused(index_class: Any) -> None:
+def test_the_conflict_index_refuses_a_malformed_batch(index_class: Any) -> None:
     index, broken = index_class(N), Batch(writes(A).data + b"!")
     for name, vector in REGISTERING:
         with pytest.raises(ProtocolError, match="by its header"):
@@ -255,14 +255,14 @@ def test_a_batch_without_a_run_is_refused(index_class: Any) -> None:
 
 @both
 @pytest.mark.parametrize("n", [0, -1])
-def test_an_index_has_lanes(index_class: Any, n: int) -> None:
+def test_the_conflict_index_refuses_an_invalid_number_of_lanes(index_class: Any, n: int) -> None:
     with pytest.raises(ValueError, match=f"{n} lanes"):
         index_class(n)
 
 
 @both
 @pytest.mark.parametrize("n", [1, 2, 7, 13])
-def test_any_number_of_lanes(index_class: Any, n: int) -> None:
+def test_the_conflict_index_works_with_any_valid_number_of_lanes(index_class: Any, n: int) -> None:
     index = index_class(n)
     for lane in range(n):
         index.register(at(lane, lane + 1), reads(A) if lane % 2 else writes(A))
@@ -271,7 +271,7 @@ def test_any_number_of_lanes(index_class: Any, n: int) -> None:
 
 
 @both
-def test_growing_loses_nothing(index_class: Any) -> None:
+def test_the_conflict_index_loses_no_key_while_its_table_grows(index_class: Any) -> None:
     """Keys are looked up at every stage of the growth, in batches that mix known and new ones."""
     index, last = index_class(N), dict[int, int]()
     for slot in range(1, 401):
@@ -289,7 +289,7 @@ def unmixed(mix: int) -> int:
 
 
 @both
-def test_hashes_that_fall_on_one_place_stay_apart(index_class: Any) -> None:
+def test_the_conflict_index_tells_apart_key_hashes_that_collide_in_its_table(index_class: Any) -> None:
     """They start probing at one word, and share the half that it keeps."""
     hashes = [unmixed((0xFFFFFFFF << 32) + i) for i in range(200)]
     index = index_class(N)
@@ -303,7 +303,7 @@ def test_hashes_that_fall_on_one_place_stay_apart(index_class: Any) -> None:
 
 
 @both
-def test_what_is_forgotten_is_named_no_more(index_class: Any) -> None:
+def test_garbage_collected_instances_are_no_longer_reported_as_conflicts(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 5), writes(A))
     index.register(at(1, 5), writes(A, B))
@@ -320,7 +320,7 @@ def test_what_is_forgotten_is_named_no_more(index_class: Any) -> None:
 
 
 @both
-def test_no_instance_is_led_where_it_would_be_forgotten(index_class: Any) -> None:
+def test_the_conflict_index_refuses_to_lead_a_garbage_collected_slot(index_class: Any) -> None:
     index = index_class(N)
     index.garbage_collect((5, 0, 0))
     with pytest.raises(ValueError, match="not above"):
@@ -330,7 +330,7 @@ def test_no_instance_is_led_where_it_would_be_forgotten(index_class: Any) -> Non
 
 
 @both
-def test_new_keys_take_the_place_of_forgotten_ones(index_class: Any) -> None:
+def test_the_conflict_index_reuses_the_space_of_garbage_collected_keys(index_class: Any) -> None:
     index, count = index_class(N), 10_000
     for slot in range(1, 4 * count + 1):
         index.register(at(0, slot), writes(slot))
@@ -344,7 +344,9 @@ def test_new_keys_take_the_place_of_forgotten_ones(index_class: Any) -> None:
 @both
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.thorough
-def test_keys_that_come_and_go_leave_the_others_as_they_are(index_class: Any, seed: int) -> None:
+def test_garbage_collection_of_some_keys_leaves_other_keys_in_the_conflict_index_intact(
+    index_class: Any, seed: int
+) -> None:
     """Many hashes start probing at the same few words, at both ends of the table, so that a gap would hide some."""
     rng, index, low_watermark = random.Random(seed), index_class(N), 0
     last, keys = dict[int, int](), list[int]()

@@ -60,14 +60,14 @@ def arrives(catching_up: CatchUp, slot: int, size_bytes: int) -> None:
     catching_up.learned(id_, size_bytes)
 
 
-def test_a_link_that_comes_up_tells_how_far_the_others_are() -> None:
+def test_a_returning_replica_learns_the_highest_slots_of_its_peers_when_a_link_comes_up() -> None:
     cluster = behind()
     status = cluster.sites[2].protocol.status()
     assert status["known"][0] == MISSED
     assert status["catching_up"] == {"missing": MISSED - STEP_IDS - 1, "per_s": 0}
 
 
-def test_what_was_missed_is_asked_for_step_by_step_and_nothing_waits_for_an_answer() -> None:
+def test_catch_up_requests_missed_decisions_in_steps_without_waiting_for_answers() -> None:
     cluster = behind()
     cluster.wait(RETRY_US)
     steps = []
@@ -78,14 +78,14 @@ def test_what_was_missed_is_asked_for_step_by_step_and_nothing_waits_for_an_answ
     assert [(r.first, r.last) for r in steps[:3]] == [(1 + n * STEP_IDS, (n + 1) * STEP_IDS) for n in range(1, 4)]
 
 
-def test_each_answer_is_short() -> None:
+def test_an_answer_to_a_commit_query_has_a_bounded_number_of_decisions() -> None:
     cluster = behind()
     cluster.drop()
     cluster.turn(0, Receive(peer=2, message=CommitQuery(epoch=0, ranges=(SlotRange(0, 1, MISSED),))))
     assert len(cluster.pick(Commit, source=0)) == STEP_IDS
 
 
-def test_only_so_much_is_asked_for_ahead_of_what_arrives() -> None:
+def test_catch_up_bounds_its_outstanding_requests_by_a_window() -> None:
     cluster = ByHand(3)
     state = cluster.sites[2].protocol.state
     asked: list[int] = []
@@ -103,7 +103,7 @@ def test_only_so_much_is_asked_for_ahead_of_what_arrives() -> None:
     assert sum(asked) == UNDER_WAY_MIN + 2 * 10, "each answer frees a place, and widens the window"
 
 
-def test_whoever_learns_fast_asks_for_more_ahead() -> None:
+def test_the_catch_up_window_grows_when_answers_arrive_quickly() -> None:
     cluster = ByHand(3)
     state = cluster.sites[2].protocol.state
     asked: list[int] = []
@@ -124,7 +124,7 @@ def test_whoever_learns_fast_asks_for_more_ahead() -> None:
     assert sum(asked) - told > UNDER_WAY_MIN
 
 
-def test_no_more_is_asked_for_at_a_time_than_an_answer_holds() -> None:
+def test_catch_up_requests_no_more_decisions_at_a_time_than_fit_in_one_answer() -> None:
     cluster = ByHand(3)
     state = cluster.sites[2].protocol.state
     asked: list[int] = []
@@ -143,7 +143,7 @@ def test_no_more_is_asked_for_at_a_time_than_an_answer_holds() -> None:
     assert catching_up.has_its_turn(InstanceId(0, 5, 0)), "the rest of the full answer is requested again"
 
 
-def test_an_answer_that_may_be_under_way_is_not_given_again() -> None:
+def test_a_repeated_commit_query_is_not_answered_while_the_last_answer_may_be_in_flight() -> None:
     """On a link slower than its load, copies would only gather in the queue."""
     cluster = behind()
     cluster.turn(0, PeerUp(peer=2))
@@ -160,14 +160,14 @@ def test_an_answer_that_may_be_under_way_is_not_given_again() -> None:
     assert len(cluster.pick(Commit, source=0)) == STEP_IDS, "what was under way on the old link may be lost"
 
 
-def test_it_ends_and_everything_is_there() -> None:
+def test_catch_up_ends_with_all_missed_commands_executed() -> None:
     cluster = behind()
     cluster.heal(2_000_000)
     assert cluster.sites[2].engine.executor.executed() == cluster.sites[0].engine.executor.executed()
     assert cluster.sites[2].protocol.status()["catching_up"]["missing"] == 0
 
 
-def test_people_are_shown_how_fast_it_goes() -> None:
+def test_status_shows_the_rate_of_catch_up() -> None:
     cluster = behind()
     learned = []
     for _ in range(40):
@@ -177,7 +177,7 @@ def test_people_are_shown_how_fast_it_goes() -> None:
     assert max(learned) >= MISSED // 4 and learned[-1] == 0
 
 
-def test_whoever_does_not_answer_is_not_asked_for_ever() -> None:
+def test_catch_up_asks_another_peer_when_the_first_does_not_answer() -> None:
     cluster = behind()
     targets = set()
     for _ in range(4 * FLOWING_US // RETRY_US):
@@ -187,8 +187,8 @@ def test_whoever_does_not_answer_is_not_asked_for_ever() -> None:
     assert targets == {0, 1}
 
 
-def test_whoever_is_far_behind_leads_nothing_new_until_it_has_caught_up() -> None:
-    """His commands would hold up everybody who writes the same key, while he has old decisions to take."""
+def test_a_lagging_replica_proposes_nothing_until_it_has_caught_up() -> None:
+    """Its commands would delay all writers of the same key while it still works through old decisions."""
     cluster = behind()
     cluster.wait(2 * RETRY_US)
     late, piggybacked = cluster.submit(2, set_("k", "x"), timeout_us=RETRY_US), cluster.submit(2, set_("k", "y"))
@@ -200,7 +200,7 @@ def test_whoever_is_far_behind_leads_nothing_new_until_it_has_caught_up() -> Non
     assert piggybacked.replies == [b"+OK\r\n"] and late.replies == []
 
 
-def test_whoever_is_behind_votes_as_ever() -> None:
+def test_a_lagging_replica_still_votes() -> None:
     cluster = behind()
     cluster.wait(2 * RETRY_US)
     cluster.drop()
@@ -209,7 +209,7 @@ def test_whoever_is_behind_votes_as_ever() -> None:
     assert cluster.pick(PreAcceptOK, source=2)
 
 
-def test_who_returns_leads_nothing_before_somebody_who_can_answer_has_told_how_far_the_others_are() -> None:
+def test_a_restarted_replica_proposes_nothing_until_a_peer_has_reported_its_highest_slots() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.settle()
@@ -223,7 +223,7 @@ def test_who_returns_leads_nothing_before_somebody_who_can_answer_has_told_how_f
     assert waiter.replies == [b"+OK\r\n"]
 
 
-def test_the_first_question_tells_how_far_the_lane_of_its_sender_goes() -> None:
+def test_the_first_commit_query_of_a_peer_reveals_the_highest_slot_of_its_lane() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
     for number in range(MISSED):
@@ -236,7 +236,7 @@ def test_the_first_question_tells_how_far_the_lane_of_its_sender_goes() -> None:
     assert not cluster.pick(PreAccept, source=2), "it lacks all that replica 0 has led"
 
 
-def test_nobody_is_held_up_for_ever() -> None:
+def test_proposals_of_a_lagging_replica_are_held_back_only_for_a_bounded_time() -> None:
     cluster = ByHand(3)
     cluster.sites[2].protocol.query.catching_up.is_behind = lambda: True
     cluster.wait(SWEEPS_TO_OPEN_END * RETRY_US)
@@ -247,7 +247,7 @@ def test_nobody_is_held_up_for_ever() -> None:
     assert waiter.replies == [b"+OK\r\n"]
 
 
-def test_what_has_its_turn_is_not_asked_for_in_another_way() -> None:
+def test_an_instance_that_catch_up_will_request_is_not_also_queried_separately() -> None:
     cluster = behind()
     cluster.wait(RETRY_US)
     query = cluster.sites[2].protocol.query
@@ -256,8 +256,8 @@ def test_what_has_its_turn_is_not_asked_for_in_another_way() -> None:
     assert query.need([last]) == []
 
 
-def test_what_an_answer_has_overtaken_is_asked_for_in_another_way() -> None:
-    """A link keeps their order, so what is not there by now was lost, or the one that was asked did not know it."""
+def test_a_decision_that_later_catch_up_answers_have_skipped_is_queried_separately() -> None:
+    """A link keeps messages in order, so that decision was lost, or the peer did not know it."""
     cluster = behind()
     cluster.wait(RETRY_US)
     protocol = cluster.sites[2].protocol
@@ -272,7 +272,7 @@ def test_what_an_answer_has_overtaken_is_asked_for_in_another_way() -> None:
     assert not protocol.query.catching_up.has_its_turn(lost.id)
 
 
-def test_answers_that_somebody_else_was_faster_with_are_answers() -> None:
+def test_catch_up_answers_count_as_progress_even_if_another_peer_delivered_the_decisions_first() -> None:
     """Later answers on that link are still on their way: they are neither requested elsewhere nor recovered."""
     cluster = behind()
     cluster.wait(RETRY_US)
@@ -298,7 +298,7 @@ ALL_LANES = CommitQuery(epoch=0, ranges=(SlotRange(1, 1, MAX_SLOT), SlotRange(2,
     [(PeerDown(peer=0), 1), (PeerUp(peer=0), 0), (Receive(peer=0, message=ALL_LANES), 0)],
     ids=["the link is down", "up again", "up again at the other end only"],
 )
-def test_what_was_asked_on_a_link_that_broke_is_asked_for_again_at_once(
+def test_catch_up_repeats_a_request_at_once_when_its_link_breaks(
     event: PeerDown | PeerUp | Receive, target: int
 ) -> None:
     cluster = behind()
@@ -313,7 +313,7 @@ def test_what_was_asked_on_a_link_that_broke_is_asked_for_again_at_once(
     assert {flight.target for flight in cluster.pick(CommitQuery, source=2)} == {target}
 
 
-def test_a_question_about_all_lanes_is_not_taken_for_a_new_link() -> None:
+def test_a_commit_query_about_all_lanes_is_not_mistaken_for_a_reconnection() -> None:
     """With two replicas, or one of three suspected, every question beyond what was heard of is about all the lanes."""
     cluster = behind()
     cluster.wait(RETRY_US)
@@ -323,7 +323,7 @@ def test_a_question_about_all_lanes_is_not_taken_for_a_new_link() -> None:
     assert questions(cluster) == [], "all that is missing was asked for a moment ago"
 
 
-def test_answers_that_stay_away_are_asked_for_again_however_often_the_gap_was_asked_about() -> None:
+def test_catch_up_repeats_an_unanswered_request_despite_the_back_off_for_that_gap() -> None:
     cluster = behind()
     cluster.wait(RETRY_US)
     query = cluster.sites[2].protocol.query
@@ -338,7 +338,7 @@ def test_answers_that_stay_away_are_asked_for_again_however_often_the_gap_was_as
     assert questions(cluster)
 
 
-def test_a_link_that_only_flapped_costs_a_few_messages() -> None:
+def test_a_link_flap_without_missed_decisions_starts_no_catch_up() -> None:
     cluster = ByHand(3)
     for number in range(MISSED):
         cluster.submit(0, set_(f"k{number}", "v"), connection_id=number)
@@ -349,7 +349,7 @@ def test_a_link_that_only_flapped_costs_a_few_messages() -> None:
     assert questions(cluster) == []
 
 
-def test_a_copy_catches_up_by_itself() -> None:
+def test_a_copy_of_the_protocol_catches_up_independently_of_the_original() -> None:
     origin = behind().sites[2].protocol
     assert isinstance(origin, EPaxos)
     clone = origin.copy(origin.state.log)

@@ -30,7 +30,7 @@ from epaxos.testing.byhand import ByHand, append, get, mset, set_
 A1 = InstanceId(0, 1, 0)
 
 
-def test_one_replica_is_a_cluster() -> None:
+def test_a_cluster_of_one_replica_commits_alone() -> None:
     cluster = ByHand(1)
     assert cluster.submit(0, set_("k", "v")).replies == [b"+OK\r\n"]
     assert cluster.submit(0, get("k")).replies == [b"$1\r\nv\r\n"]
@@ -66,7 +66,7 @@ def test_a_conflict_takes_the_slow_path_as_soon_as_the_nearest_fast_quorum_disag
     assert cluster.states()[0] == cluster.states()[1] == cluster.states()[2]
 
 
-def test_commands_on_different_keys_do_not_see_each_other() -> None:
+def test_concurrent_commands_on_different_keys_all_take_the_fast_path() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("a", "1"))
     cluster.submit(1, set_("b", "2"))
@@ -75,7 +75,7 @@ def test_commands_on_different_keys_do_not_see_each_other() -> None:
     assert [cluster.events(i) for i in range(3)] == [["fast_commit"]] * 3
 
 
-def test_reads_commute() -> None:
+def test_concurrent_reads_of_the_same_keys_take_the_fast_path() -> None:
     cluster = ByHand(3)
     logged = tuple(entry._replace(op=Op.MGET) for entry in get("k") + get("l"))
     cluster.submit(0, logged)
@@ -84,7 +84,7 @@ def test_reads_commute() -> None:
     assert [cluster.events(i) for i in range(2)] == [["fast_commit"]] * 2
 
 
-def test_everybody_learns_a_slow_decision_from_the_votes() -> None:
+def test_a_replica_learns_a_slow_path_decision_from_the_accept_votes() -> None:
     cluster = ByHand(3)
     cluster.submit(0, append("k", "a"))
     cluster.submit(1, append("k", "b"))
@@ -96,7 +96,7 @@ def test_everybody_learns_a_slow_decision_from_the_votes() -> None:
     assert instance.phase is Phase.COM, "the proposer's Accept and one more vote are a quorum of three"
 
 
-def test_seven_replicas_wait_for_the_fast_quorum_until_t_fast() -> None:
+def test_a_coordinator_of_seven_waits_for_the_fast_quorum_until_the_fast_path_timeout() -> None:
     cluster = ByHand(7)
     cluster.measure(0, *[50_000] * 7)
     waiter = cluster.submit(0, set_("k", "v"))
@@ -112,7 +112,7 @@ def test_seven_replicas_wait_for_the_fast_quorum_until_t_fast() -> None:
     assert waiter.replies == [b"+OK\r\n"] and cluster.events(0) == ["slow_commit"]
 
 
-def test_t_fast_passes_also_when_the_own_record_is_the_last_of_a_slow_quorum_to_be_durable() -> None:
+def test_the_fast_path_timeout_also_starts_if_the_local_sync_completes_the_slow_quorum() -> None:
     """From eleven replicas on a fast quorum is larger by two: the count may step over the slow one."""
     cluster = ByHand(11)
     cluster.measure(0, *[50_000] * 11)
@@ -127,7 +127,7 @@ def test_t_fast_passes_also_when_the_own_record_is_the_last_of_a_slow_quorum_to_
     assert len(cluster.pick(Accept)) == 10
 
 
-def test_seven_replicas_go_slow_at_once_when_fast_is_impossible() -> None:
+def test_a_coordinator_of_seven_takes_the_slow_path_at_once_when_a_fast_quorum_is_impossible() -> None:
     cluster = ByHand(7)
     cluster.submit(6, set_("k", "w"))
     for target in (1, 2, 3):
@@ -139,7 +139,7 @@ def test_seven_replicas_go_slow_at_once_when_fast_is_impossible() -> None:
     assert len(cluster.pick(Accept, source=0)) == 6, "three mismatches are more than e = 2"
 
 
-def test_a_fast_commit_without_its_witness_is_durable_before_anyone_hears_it() -> None:
+def test_a_fast_commit_without_the_vote_of_its_witness_is_durable_before_it_is_announced() -> None:
     cluster = ByHand(3)
     waiter = cluster.submit(0, set_("k", "v"))
     cluster.pass_on(PreAccept, target=2)
@@ -152,7 +152,7 @@ def test_a_fast_commit_without_its_witness_is_durable_before_anyone_hears_it() -
     assert len(cluster.pick(Commit)) == 3 and waiter.replies == [b"+OK\r\n"]
 
 
-def test_the_own_slow_vote_counts_only_once_it_is_durable() -> None:
+def test_the_accept_of_a_coordinator_waits_until_its_vote_is_durable() -> None:
     cluster = ByHand(3)
     cluster.submit(1, append("k", "b"))
     cluster.pass_on(PreAccept, target=2)
@@ -169,7 +169,7 @@ def test_the_own_slow_vote_counts_only_once_it_is_durable() -> None:
     assert waiter.replies
 
 
-def test_s29_smaller_ballots_are_refused_and_decided_instances_answer_with_the_decision() -> None:
+def test_s29_lower_ballots_are_refused_and_a_decided_instance_answers_with_its_decision() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     (preaccept,) = cluster.pick(PreAccept, target=1)
@@ -191,7 +191,7 @@ def test_s29_smaller_ballots_are_refused_and_decided_instances_answer_with_the_d
         assert [f.message for f in cluster.pick(Commit, source=1)] == [Commit(id=A1, payload=payload, dep=(0, 0, 0))]
 
 
-def test_messages_from_whoever_may_not_send_them_are_noted_and_ignored() -> None:
+def test_messages_from_a_replica_that_does_not_own_the_ballot_are_reported_and_ignored() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     (preaccept,) = cluster.pick(PreAccept, target=1)
@@ -211,7 +211,7 @@ def test_messages_from_whoever_may_not_send_them_are_noted_and_ignored() -> None
     assert not cluster.pick(source=1), "messages of another protocol are ignored"
 
 
-def test_a_message_of_another_epoch_is_noted_and_ignored() -> None:
+def test_a_message_of_another_epoch_is_reported_and_ignored() -> None:
     """Its slots have nothing to do with those of this one, which may have been executed and be in the log."""
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
@@ -229,7 +229,7 @@ def test_a_message_of_another_epoch_is_noted_and_ignored() -> None:
     assert not cluster.pick(source=1)
 
 
-def test_votes_count_per_value_not_per_ballot() -> None:
+def test_accept_votes_of_one_ballot_for_different_values_are_not_added_up() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.pass_on(PreAccept, target=2)
@@ -238,7 +238,7 @@ def test_votes_count_per_value_not_per_ballot() -> None:
     assert cluster.sites[2].protocol.state.live[A1].phase is Phase.PRE
 
 
-def test_votes_may_come_before_the_payload() -> None:
+def test_accept_votes_that_arrive_before_the_payload_count_once_it_arrives() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     for peer in (0, 1):
@@ -248,7 +248,7 @@ def test_votes_may_come_before_the_payload() -> None:
     assert cluster.sites[2].engine.applier.commands == 1
 
 
-def test_a_short_commit_without_the_payload_waits_for_the_whole_one() -> None:
+def test_a_commit_without_a_payload_is_not_executed_until_the_payload_arrives() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.turn(2, Receive(peer=0, message=Commit(id=A1, payload=None, dep=(0, 0, 0))))
@@ -257,7 +257,7 @@ def test_a_short_commit_without_the_payload_waits_for_the_whole_one() -> None:
     assert cluster.sites[2].engine.applier.commands == 1
 
 
-def test_i7_two_decisions_stop_the_replica() -> None:
+def test_i7_two_different_decisions_for_an_instance_stop_the_replica() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.settle()
@@ -266,7 +266,7 @@ def test_i7_two_decisions_stop_the_replica() -> None:
             cluster.turn(1, Receive(peer=0, message=wrong))
 
 
-def test_multi_key_commands_are_one_command() -> None:
+def test_concurrent_multi_key_writes_are_atomic() -> None:
     cluster = ByHand(3)
     first = cluster.submit(0, mset(a="1", b="1"))
     second = cluster.submit(1, mset(b="2", a="2"))
@@ -277,7 +277,7 @@ def test_multi_key_commands_are_one_command() -> None:
     assert left.replies == right.replies
 
 
-def test_the_window_bounds_what_is_submitted_and_not_executed() -> None:
+def test_the_proposal_window_bounds_the_batches_that_are_proposed_and_not_executed() -> None:
     cluster = ByHand(3, window=2)
     waiters = [cluster.submit(0, set_(f"k{i}", "v"), connection_id=i) for i in range(5)]
     assert len(cluster.pick(PreAccept, target=1)) == 2
@@ -288,7 +288,7 @@ def test_the_window_bounds_what_is_submitted_and_not_executed() -> None:
     assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
-def test_links_lose_so_everything_is_sent_again() -> None:
+def test_lost_preaccepts_are_resent_and_lost_commits_are_requested() -> None:
     cluster = ByHand(3)
     waiter = cluster.submit(0, set_("k", "x"))
     cluster.drop()
@@ -313,7 +313,7 @@ def test_a_lost_accept_is_sent_again() -> None:
     assert len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_status_and_digest_tell_states_apart() -> None:
+def test_the_protocol_digest_changes_with_the_state_and_is_equal_for_equal_states() -> None:
     cluster, clone = ByHand(3), ByHand(3)
     digests = [site.protocol.digest() for site in cluster.sites]
     assert digests == [site.protocol.digest() for site in clone.sites]
@@ -326,7 +326,7 @@ def test_status_and_digest_tell_states_apart() -> None:
     assert status["executed"] == 1 and status["behind"] == 0 and status["in_flight"] == 0
 
 
-def test_learning_that_an_id_does_not_conflict_sets_execution_free() -> None:
+def test_execution_resumes_on_learning_that_an_undecided_dependency_does_not_conflict() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("a", "1"), connection_id=1)
     cluster.submit(0, set_("b", "2"), connection_id=2)
@@ -339,7 +339,7 @@ def test_learning_that_an_id_does_not_conflict_sets_execution_free() -> None:
     assert cluster.sites[2].engine.applier.commands == 1, "it touches another key: no need to wait for its decision"
 
 
-def test_the_news_of_a_fast_decision_travels_with_the_next_message() -> None:
+def test_a_fast_path_commit_message_is_piggybacked_on_the_next_message() -> None:
     cluster = ByHand(3, patience_us=1_000)
     first = cluster.submit(0, set_("k", "1"))
     cluster.settle()
@@ -348,7 +348,7 @@ def test_the_news_of_a_fast_decision_travels_with_the_next_message() -> None:
     assert [type(flight.message) for flight in cluster.flights if flight.target == 1] == [Commit, PreAccept]
 
 
-def test_the_news_of_a_fast_decision_leaves_alone_when_its_time_has_come() -> None:
+def test_a_fast_path_commit_message_is_sent_alone_after_the_piggyback_delay() -> None:
     cluster = ByHand(3, patience_us=1_000)
     cluster.submit(0, set_("k", "1"))
     cluster.settle()

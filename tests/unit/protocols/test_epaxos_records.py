@@ -29,7 +29,7 @@ def instance(phase: Phase, **fields: object) -> Instance:
     ],
     ids=lambda known: known.phase.name,
 )
-def test_a_record_is_one_cbor_array_and_reads_back(known: Instance) -> None:
+def test_an_instance_record_is_one_cbor_array_and_decodes_to_the_same_state(known: Instance) -> None:
     record = encode_record(known)
     assert record == cbor2.dumps([RECORD_VERSION, *known.durable_state(), 0, 0, 0, []])
     assert decode_record(A1, record, 3).durable_state() == known.durable_state()

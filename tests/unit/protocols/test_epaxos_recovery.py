@@ -36,7 +36,7 @@ def converged(cluster: ByHand) -> bool:
     return len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_a_recovery_is_sent_again_until_a_quorum_answers() -> None:
+def test_recovery_messages_are_resent_until_a_quorum_answers() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.drop()
@@ -53,7 +53,7 @@ def test_a_recovery_is_sent_again_until_a_quorum_answers() -> None:
     assert cluster.sites[2].protocol.recall(A1) == (NOP, (0, 0, 0))
 
 
-def test_who_could_not_be_reached_is_asked_as_soon_as_there_is_a_link() -> None:
+def test_recovery_messages_are_resent_to_a_peer_as_soon_as_its_link_comes_up() -> None:
     """A replica that returns begins to recover its own before it has a link to anybody; by the time it has them, the
     next sending may be eight round trips away."""
     cluster = ByHand(3)
@@ -74,7 +74,7 @@ def test_who_could_not_be_reached_is_asked_as_soon_as_there_is_a_link() -> None:
     assert cluster.sites[1].protocol.recall(A1) == (NOP, (0, 0, 0))
 
 
-def test_recover_names_ranges_of_slots() -> None:
+def test_one_recover_message_covers_a_range_of_slots() -> None:
     cluster = ByHand(3)
     for i in range(4):
         cluster.submit(0, set_(f"k{i}", "x"), connection_id=i)
@@ -87,7 +87,7 @@ def test_recover_names_ranges_of_slots() -> None:
     assert cluster.sites[1].engine.executor.executed().watermark == (4, 0, 0)
 
 
-def test_a_nack_ends_the_ballot_and_is_outbid_later() -> None:
+def test_a_nack_ends_a_recovery_which_later_retries_with_a_higher_ballot() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.drop()
@@ -106,7 +106,7 @@ def test_a_nack_ends_the_ballot_and_is_outbid_later() -> None:
     assert cluster.sites[0].protocol.recall(A1) is not None, "a decision is not undone"
 
 
-def test_past_its_deadline_a_nop_is_rejected_and_never_proposed_again() -> None:
+def test_a_command_that_became_a_nop_after_its_deadline_is_rejected_and_not_reproposed() -> None:
     cluster = ByHand(3)
     waiter = cluster.submit(0, set_("k", "x"), timeout_us=50_000)
     cluster.drop()
@@ -120,7 +120,7 @@ def test_past_its_deadline_a_nop_is_rejected_and_never_proposed_again() -> None:
     assert cluster.sites[0].machine.get(b"k") is None and converged(cluster)
 
 
-def test_a_restart_after_a_crash_of_everybody_loses_nothing_acknowledged() -> None:
+def test_a_crash_and_restart_of_all_replicas_loses_no_acknowledged_write() -> None:
     cluster = ByHand(3)
     for i, value in enumerate(("a", "b", "c")):
         assert cluster.submit(i, append("k", value)) and cluster.settle() is None
@@ -133,7 +133,7 @@ def test_a_restart_after_a_crash_of_everybody_loses_nothing_acknowledged() -> No
     assert cluster.states() == before
 
 
-def test_a_restart_on_the_same_slots_is_impossible() -> None:
+def test_a_restarted_replica_does_not_reuse_its_slots() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.settle()
@@ -144,7 +144,7 @@ def test_a_restart_on_the_same_slots_is_impossible() -> None:
     assert cluster.pick(PreAccept)[0].message.id == InstanceId(0, 2, 0)
 
 
-def test_the_window_counts_what_an_earlier_incarnation_left_unexecuted() -> None:
+def test_the_proposal_window_counts_unexecuted_instances_of_an_earlier_incarnation() -> None:
     cluster = ByHand(3, window=2)
     for i in range(2):
         cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
@@ -157,7 +157,7 @@ def test_the_window_counts_what_an_earlier_incarnation_left_unexecuted() -> None
     assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
-def test_a_smaller_window_counts_what_a_larger_one_let_in() -> None:
+def test_the_proposal_window_counts_instances_from_before_a_restart_with_a_smaller_window() -> None:
     cluster = ByHand(3, window=4)
     for i in range(4):
         cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
@@ -171,7 +171,7 @@ def test_a_smaller_window_counts_what_a_larger_one_let_in() -> None:
     assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
-def test_a_slot_that_others_spent_as_a_gap_makes_the_window_no_larger() -> None:
+def test_a_slot_that_peers_filled_with_a_nop_does_not_enlarge_the_proposal_window() -> None:
     cluster = ByHand(3, window=2)
     cluster.poke(1, lambda protocol: protocol.recovery.start([protocol.state.touch(A1)]))
     cluster.settle()
@@ -179,7 +179,7 @@ def test_a_slot_that_others_spent_as_a_gap_makes_the_window_no_larger() -> None:
     assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
-def test_blocked_execution_asks_the_coordinator_and_then_everybody() -> None:
+def test_blocked_execution_queries_the_coordinator_first_and_then_all_peers() -> None:
     cluster = ByHand(3)
     cluster.submit(0, append("k", "a"))
     cluster.pass_on(PreAccept, target=1)
@@ -203,7 +203,7 @@ def test_blocked_execution_asks_the_coordinator_and_then_everybody() -> None:
     assert converged(cluster)
 
 
-def test_a_replica_that_was_away_catches_up() -> None:
+def test_a_replica_that_was_down_catches_up_after_a_restart() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
     for i in range(INTERNAL_LIMITS.catch_up_ids + 20):
@@ -215,7 +215,7 @@ def test_a_replica_that_was_away_catches_up() -> None:
     assert cluster.sites[2].engine.executor.executed().watermark[:2] == ((INTERNAL_LIMITS.catch_up_ids + 20) // 2,) * 2
 
 
-def test_a_replica_that_heard_nothing_at_all_finds_out() -> None:
+def test_a_replica_that_missed_every_message_of_a_command_still_learns_it() -> None:
     cluster = ByHand(3)
     cluster.submit(0, set_("k", "x"))
     cluster.drop(target=2)
@@ -236,7 +236,7 @@ def test_executed_instances_leave_memory_and_are_answered_from_the_log() -> None
     assert answer.message.payload == batch()
 
 
-def test_a_query_is_answered_in_bounded_pieces_and_unknown_slots_with_silence() -> None:
+def test_a_commit_query_gets_a_bounded_answer_and_none_for_unknown_slots() -> None:
     cluster = ByHand(3)
     for i in range(INTERNAL_LIMITS.catch_up_ids + 5):
         cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)
@@ -248,7 +248,7 @@ def test_a_query_is_answered_in_bounded_pieces_and_unknown_slots_with_silence() 
 
 
 @pytest.mark.parametrize("letter", [b"i", b"c"])
-def test_a_log_with_a_hole_is_refused(letter: bytes) -> None:
+def test_a_start_refuses_a_log_with_a_missing_record(letter: bytes) -> None:
     cluster = ByHand(1)
     cluster.submit(0, set_("k", "x"))
     cluster.wait(100_000)

@@ -73,7 +73,7 @@ def test_an_unfinished_command_of_a_dead_coordinator_is_finished_by_others() -> 
     assert len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_s7_a_stale_quorum_is_given_up_by_itself() -> None:
+def test_s7_mutually_waiting_recoveries_give_up_quorums_whose_members_have_crashed() -> None:
     """Each of two recoveries waits for the other, with a quorum of which a member has crashed since."""
     cluster = ByHand(5)
     for i, target, value in ((A, C, "x"), (B, E, "y")):
@@ -95,7 +95,7 @@ def test_s7_a_stale_quorum_is_given_up_by_itself() -> None:
         assert decision(cluster, C, id_) == decision(cluster, D, id_) == decision(cluster, E, id_) is not None
 
 
-def test_who_falls_silent_before_validating_is_not_waited_for_for_ever() -> None:
+def test_a_recovery_restarts_when_a_quorum_member_falls_silent_before_validating() -> None:
     cluster = ByHand(5)
     lead(cluster, A, "x", C, D)
     cluster.crash(A)
@@ -112,7 +112,7 @@ def test_who_falls_silent_before_validating_is_not_waited_for_for_ever() -> None
     assert decision(cluster, D, X) == decision(cluster, B, X) == ("value", (0,) * 5)
 
 
-def test_a_live_coordinator_is_asked_before_its_command_is_given_up() -> None:
+def test_a_live_coordinator_is_asked_for_its_decision_before_a_recovery_starts() -> None:
     cluster = ByHand(3)
     cluster.submit(A, append("k", "x"))
     cluster.pass_on(PreAccept, target=B)
@@ -124,7 +124,7 @@ def test_a_live_coordinator_is_asked_before_its_command_is_given_up() -> None:
     assert all(site.protocol.recovery.started == 0 for site in cluster.sites)
 
 
-def test_a_member_of_the_quorum_that_has_committed_ends_the_recovery() -> None:
+def test_a_recovery_ends_when_a_quorum_member_answers_with_the_commit() -> None:
     cluster = ByHand(3)
     lead(cluster, A, "x", B, answers=(B,))
     cluster.pass_on(Commit, target=B)
@@ -141,7 +141,7 @@ def test_a_member_of_the_quorum_that_has_committed_ends_the_recovery() -> None:
     assert not cluster.sites[C].protocol.state.facts
 
 
-def test_validating_reads_nothing_of_what_was_executed_long_ago_and_conflicts_with_nothing_of_it(monkeypatch):
+def test_validation_reads_no_old_executed_instances_that_do_not_conflict_from_disk(monkeypatch):
     cluster = ByHand(5)
     for number in range(20):
         for site in range(5):
@@ -159,8 +159,8 @@ def test_validating_reads_nothing_of_what_was_executed_long_ago_and_conflicts_wi
     assert decision(cluster, D, InstanceId(0, 21, A)) is not None
 
 
-def test_what_was_only_ever_committed_here_is_still_found() -> None:
-    """C hears nothing of the command but its decision; who validates a conflicting one there must learn of it."""
+def test_validation_finds_a_conflicting_command_known_only_from_its_commit() -> None:
+    """C hears only the decision of the command. A recovery that validates a conflicting command must find it."""
     cluster = ByHand(5)
     lead(cluster, A, "x", B, D, answers=(B, D))
     cluster.pass_on(Commit, source=A, target=C)

@@ -67,14 +67,14 @@ def test_a_new_leader_fetches_a_long_log_page_by_page(protocol: str) -> None:
     assert read.replies == [b"$10\r\nxxxxxxxxxx\r\n"]
 
 
-def test_an_acceptor_proposes_in_place_of_a_replica_that_is_far_behind() -> None:
+def test_a_paxos_acceptor_campaigns_in_place_of_a_candidate_that_is_far_behind() -> None:
     cluster = led("paxos")
     b_campaigns_after_missing(cluster, INTERNAL_LIMITS.proposer_lag_slots + 1)
     assert leaders(cluster) == [C]
 
 
 @EACH
-def test_a_former_leader_holds_off_no_election_while_it_sends_a_snapshot(protocol: str) -> None:
+def test_a_former_leader_that_is_sending_a_snapshot_does_not_prevent_an_election(protocol: str) -> None:
     cluster = led(protocol)
     cluster.crash(C)
     for _ in range(20):
@@ -96,7 +96,7 @@ def test_flexible_quorums_intersect() -> None:
             assert commit == size >= min(n, 2) and commit + election > n >= election
 
 
-def test_two_of_five_commit_and_read_and_four_elect() -> None:
+def test_flexible_paxos_of_five_commits_and_reads_with_two_replicas_and_elects_with_four() -> None:
     cluster = led("paxos", 5, quorum=2)
     for i in C, D, E:
         cluster.crash(i)

@@ -45,7 +45,7 @@ def _entries(cluster: ByHand, i: int) -> list[int]:
     return [int.from_bytes(key[1:], "big") for key, _ in cluster.sites[i].disk.scan(b"l", b"m")]
 
 
-def test_entries_are_deleted_a_few_at_a_time_as_others_execute() -> None:
+def test_compacted_raft_entries_are_deleted_a_few_at_a_time_as_later_entries_execute() -> None:
     cluster = led()
     _executes(cluster, 9)
     _tell(cluster, 1, Compact(low_watermark=8))
@@ -59,7 +59,7 @@ def test_entries_are_deleted_a_few_at_a_time_as_others_execute() -> None:
     assert _entries(cluster, 0) == list(range(1, 17)), "the others keep theirs"
 
 
-def test_what_is_only_forgotten_can_still_be_read() -> None:
+def test_garbage_collected_raft_entries_stay_readable_until_they_are_compacted() -> None:
     cluster = led()
     _executes(cluster, 5)
     _tell(cluster, 1, GarbageCollect(low_watermark=4))
@@ -86,7 +86,7 @@ def test_a_late_message_about_deleted_entries_changes_nothing() -> None:
     assert [raft(cluster, i).state.executed for i in range(3)] == [9, 9, 9]
 
 
-def test_a_new_leader_whose_log_begins_later_replaces_what_was_never_committed() -> None:
+def test_a_new_leader_with_a_compacted_log_replaces_uncommitted_entries_of_a_follower() -> None:
     cluster = led()
     _executes(cluster, 8)
     _tell(cluster, 1, Compact(low_watermark=7))
@@ -104,7 +104,7 @@ def test_a_new_leader_whose_log_begins_later_replaces_what_was_never_committed()
     assert len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_a_leader_does_not_return_to_what_it_has_deleted() -> None:
+def test_a_leader_does_not_rewind_a_follower_to_entries_that_it_has_deleted() -> None:
     cluster = led()
     for _ in range(6):
         cluster.submit(0, append("k", "x"))
@@ -136,7 +136,7 @@ def _start(disk: MemoryDisk) -> None:
     protocol.step(Now(0, 0), Start(incarnation=2, executed=Frontier((0, 0, 0), frozenset())))
 
 
-def test_records_that_do_not_fit_together_are_refused() -> None:
+def test_a_raft_start_refuses_inconsistent_log_records() -> None:
     disk = MemoryDisk()
     disk.write(WriteBatch(((BASE_KEY, cbor.dumps([2, 0, 0, []])),), (), 1))
     disk.sync()

@@ -26,14 +26,14 @@ def timeouts_us(rtt_us: int, n: int = 5, **settings: int) -> list[int]:
     ]
 
 
-def test_timeouts_are_drawn_from_the_measured_round_trips() -> None:
+def test_election_timeouts_are_randomized_and_follow_the_measured_round_trips() -> None:
     near, far = timeouts_us(100_000), timeouts_us(400_000)
     assert all(500_000 <= us <= 1_000_020 for us in near) and all(2_000_000 <= us <= 4_000_020 for us in far)
     assert len(set(near)) == len(near), "no two candidates wait equally long"
     assert all(800_000 <= us <= 1_600_008 for us in timeouts_us(400_000, election_round_trips=2))
 
 
-def test_one_replica_leads_itself() -> None:
+def test_a_sole_raft_replica_becomes_leader() -> None:
     assert role(ByHand(1, protocol="raft"), 0) is Role.LEADER
 
 
@@ -45,7 +45,7 @@ def test_prevote_changes_neither_term_nor_vote() -> None:
     assert all(vote.message.pre for vote in cluster.pick(Vote))
 
 
-def test_a_replica_that_was_away_does_not_disturb_the_others() -> None:
+def test_a_replica_that_was_cut_off_does_not_depose_the_leader() -> None:
     cluster = led()
     for _ in range(3):
         cluster.wake(2, ELECTION)
@@ -59,7 +59,7 @@ def test_a_replica_that_was_away_does_not_disturb_the_others() -> None:
     assert raft(cluster, 2).state.leader == 0
 
 
-def test_a_leader_that_was_heard_is_not_voted_out_even_by_a_real_request() -> None:
+def test_followers_that_recently_heard_the_leader_ignore_vote_requests() -> None:
     cluster = led()
     cluster.poke(2, lambda protocol: raft(cluster, 2).elect._campaign(pre=False))
     assert cluster.pass_on(RequestVote) == 2
@@ -81,7 +81,7 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     assert role(cluster, 0) is not Role.LEADER and "deposed" in cluster.events(0)
 
 
-def test_a_vote_is_on_disk_before_it_is_answered_and_counts_when_it_is() -> None:
+def test_a_raft_vote_is_durable_before_it_is_requested_or_granted() -> None:
     cluster = ByHand(3, protocol="raft")
     cluster.hold_disk = {0, 1}
     cluster.wake(0, ELECTION)
@@ -96,7 +96,7 @@ def test_a_vote_is_on_disk_before_it_is_answered_and_counts_when_it_is() -> None
     assert raft(cluster, 1).state.term == 0, "it lost the vote, and had told nobody"
 
 
-def test_the_own_vote_counts_when_the_disk_has_it() -> None:
+def test_a_candidate_becomes_leader_only_after_its_own_vote_is_durable() -> None:
     cluster = ByHand(2, protocol="raft")
     cluster.wake(0, ELECTION)
     cluster.pass_on(RequestVote)
@@ -150,7 +150,9 @@ def test_a_restarted_replica_does_not_vote_again_in_the_same_term() -> None:
         ([2], [1, 1, 1], False),
     ],
 )
-def test_nobody_votes_for_a_log_that_lacks_something(mine: list[int], theirs: list[int], granted: bool) -> None:
+def test_a_vote_is_granted_only_to_a_candidate_whose_log_is_up_to_date(
+    mine: list[int], theirs: list[int], granted: bool
+) -> None:
     cluster = with_logs({0: theirs, 1: mine, 2: mine}, 3, term=2)
     cluster.wake(0, ELECTION)
     cluster.settle()
@@ -172,7 +174,7 @@ def test_a_split_vote_ends_with_a_later_term() -> None:
     assert all(raft(cluster, i).state.term > 1 for i in range(4))
 
 
-def test_leadership_is_handed_over_and_commands_of_that_time_are_answered() -> None:
+def test_commands_submitted_during_a_leadership_transfer_are_answered() -> None:
     cluster = led()
     lead = raft(cluster, 0)
     held = cluster.submit(1, set_("k", "1"), connection_id=1)
@@ -186,7 +188,7 @@ def test_leadership_is_handed_over_and_commands_of_that_time_are_answered() -> N
     assert not cluster.pick(TimeoutNow)
 
 
-def test_a_read_at_a_deposed_leader_is_not_answered_with_what_used_to_be_true() -> None:
+def test_a_read_at_a_deposed_leader_does_not_return_a_stale_value() -> None:
     cluster = led()
     assert cluster.submit(0, set_("k", "old"), connection_id=1).errors == []
     cluster.settle()
@@ -209,7 +211,7 @@ def test_a_read_at_a_deposed_leader_is_not_answered_with_what_used_to_be_true() 
     assert read.replies == [b"$3\r\nnew\r\n"]
 
 
-def test_reads_of_a_follower_take_one_round_and_leave_no_entry() -> None:
+def test_a_follower_read_takes_one_round_and_appends_no_log_entry() -> None:
     cluster = led()
     cluster.submit(1, set_("k", "v"))
     cluster.settle()

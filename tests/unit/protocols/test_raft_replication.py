@@ -26,7 +26,8 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("case", FIGURE_7)
-def test_figure_7_every_log_becomes_the_leaders(case: str) -> None:
+def test_figure_7_every_follower_log_converges_to_the_log_of_the_leader(case: str) -> None:
+    """Figure 7 of the Raft paper."""
     # The third site is as the leader, so that the two elect it whatever the one in question has.
     cluster = with_logs({0: LEADER, 1: LEADER, 2: FIGURE_7[case]}, 3, term=7)
     cluster.wake(0, ELECTION)
@@ -41,7 +42,7 @@ def test_figure_7_every_log_becomes_the_leaders(case: str) -> None:
     assert terms(cluster, 2) == [*LEADER, 8], "what was dropped is gone from the disk as well"
 
 
-def test_figure_7_backtracking_skips_whole_terms() -> None:
+def test_figure_7_log_backtracking_skips_whole_terms() -> None:
     cluster = with_logs({0: [1] + [4] * 40, 1: [1] + [4] * 40, 2: [1] + [2] * 20 + [3] * 30}, 3, term=5)
     cluster.wake(0, ELECTION)
     cluster.drop(target=2)
@@ -55,7 +56,7 @@ def test_figure_7_backtracking_skips_whole_terms() -> None:
     assert terms(cluster, 2) == terms(cluster, 0) and refused <= 3
 
 
-def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
+def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting_replicas() -> None:
     cluster = with_logs({0: [1, 2], 1: [1], 2: [1], 3: [1], 4: [1, 3]}, 5, term=3)
     cluster.wake(0, ELECTION)
     for _ in range(4):
@@ -78,7 +79,9 @@ def _ok(term: int, index: int) -> AppendOK:
     return AppendOK(term=term, ok=True, index=index, hint=0, hint_term=0, round=1)
 
 
-def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_pipelines_entries_up_to_its_window_without_waiting_for_answers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(flow, "ENTRY_BYTES", INTERNAL_LIMITS.follower_bytes // 4)
     cluster = led()
     waiters = [
@@ -91,7 +94,7 @@ def test_entries_leave_without_waiting_for_answers_as_far_as_the_window_goes(mon
     assert all(waiter.replies == [b"+OK\r\n"] for waiter in waiters)
 
 
-def test_a_lost_entry_shows_with_the_next_one_and_is_sent_again() -> None:
+def test_a_lost_entry_is_detected_by_the_next_entry_and_resent() -> None:
     cluster = led()
     first = cluster.submit(0, append("k", "a"))
     cluster.drop(AppendEntries)
@@ -100,7 +103,7 @@ def test_a_lost_entry_shows_with_the_next_one_and_is_sent_again() -> None:
     assert first.replies == [b":1\r\n"] and second.replies == [b":2\r\n"]
 
 
-def test_an_entry_is_on_the_followers_disk_before_it_says_so_and_counts_at_the_leader_when_its_disk_has_it() -> None:
+def test_an_entry_counts_towards_the_commit_quorum_only_where_it_is_durable() -> None:
     cluster = led()
     cluster.hold_disk = {0, 1, 2}
     waiter = cluster.submit(0, set_("k", "v"))
@@ -113,7 +116,7 @@ def test_an_entry_is_on_the_followers_disk_before_it_says_so_and_counts_at_the_l
     assert waiter.replies == [b"+OK\r\n"]
 
 
-def test_an_overtaken_message_takes_the_commit_index_nowhere() -> None:
+def test_a_late_append_entries_does_not_lower_the_commit_index() -> None:
     cluster = led()
     cluster.submit(0, set_("a", "1"))
     old = cluster.pick(AppendEntries, target=1)[0]
@@ -126,7 +129,7 @@ def test_an_overtaken_message_takes_the_commit_index_nowhere() -> None:
     assert raft(cluster, 1).state.commit == commit and terms(cluster, 1) == [1, 1, 1]
 
 
-def test_a_command_at_a_follower_is_answered_there_once_though_it_is_forwarded_twice() -> None:
+def test_a_command_that_a_follower_forwards_twice_is_applied_and_answered_once() -> None:
     cluster = led()
     waiter = cluster.submit(1, append("k", "x"))
     (forward,) = cluster.pick(Forward)
@@ -136,7 +139,7 @@ def test_a_command_at_a_follower_is_answered_there_once_though_it_is_forwarded_t
     assert len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_a_command_survives_the_leader_it_was_forwarded_to() -> None:
+def test_a_forwarded_command_survives_the_crash_of_the_leader() -> None:
     cluster = led()
     waiter = cluster.submit(1, append("k", "x"))
     cluster.pass_on(Forward)
@@ -148,7 +151,7 @@ def test_a_command_survives_the_leader_it_was_forwarded_to() -> None:
     assert waiter.replies == [b":1\r\n"]
 
 
-def test_a_laggard_is_served_from_the_leaders_disk() -> None:
+def test_a_lagging_follower_is_served_from_the_disk_of_the_leader() -> None:
     cluster = led()
     for connection_id in range(5):
         cluster.submit(0, append("k", f"<{connection_id}>"), connection_id=connection_id)
@@ -161,7 +164,7 @@ def test_a_laggard_is_served_from_the_leaders_disk() -> None:
     assert len({tuple(state) for state in cluster.states()}) == 1
 
 
-def test_the_window_shrinks_while_entries_queue_and_grows_again_on_a_route_that_stays_slow() -> None:
+def test_the_replication_window_shrinks_while_entries_queue_and_regrows_on_a_route_that_stays_slow() -> None:
     window, index, now_us, sizes = flow.Window(10, INTERNAL_LIMITS), 0, 0, []
     for took_us in (100, *20 * (500,)):
         first = index

@@ -14,7 +14,7 @@ from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.byhand import ByHand, append
 
 
-def test_protocols_share_only_the_codes_of_the_leader_folder() -> None:
+def test_protocols_share_no_message_codes_except_the_common_leader_messages() -> None:
     assert all_messages() == TABLE
     shared = {code for code, kind in TABLE.items() if kind.__module__ == "epaxos.protocols.leader.messages"}
     for one, other in combinations(PROTOCOLS.values(), 2):
@@ -25,13 +25,13 @@ def test_protocols_share_only_the_codes_of_the_leader_folder() -> None:
         assert homes == {f"epaxos.protocols.{spec.name}.messages"}
 
 
-def test_a_code_that_is_taken_is_refused() -> None:
+def test_registering_a_message_code_twice_raises() -> None:
     with pytest.raises(ValueError, match="Second has the code 192, which Kept has taken"):
         message(FIRST_HINT)(type("Second", (Message,), {}))
 
 
 @pytest.mark.parametrize("spec", PROTOCOLS.values(), ids=list(PROTOCOLS))
-def test_every_record_has_a_prefix_that_is_listed_once(spec: ProtocolSpec) -> None:
+def test_every_record_that_a_protocol_writes_has_a_declared_and_unique_key_prefix(spec: ProtocolSpec) -> None:
     assert not spec.prefixes.keys() & PREFIXES.keys()
     cluster = ByHand(3, protocol=spec.name, preferred=0, checkpoint_bytes=200, log_bytes=0)
     cluster.turn(0, Rtt(peer=1, rtt_us=200))  # EPaxos reserves slots only among near peers

@@ -43,7 +43,7 @@ def said(path: Path) -> dict[str, Any]:
     return dict(json.loads((path / "identity").read_text()))
 
 
-def test_a_new_directory_says_whose_it_is(tmp_path: Path) -> None:
+def test_a_new_data_directory_records_its_cluster_and_replica(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "ca"
     with opened(path) as directory:
         identity = directory.identity
@@ -78,7 +78,7 @@ def test_two_disks_never_share_an_id(tmp_path: Path) -> None:
         assert a.identity.disk != b.identity.disk
 
 
-def test_peers_that_were_met_are_known_from_then_on(tmp_path: Path) -> None:
+def test_the_data_directory_remembers_met_peers_across_restarts(tmp_path: Path) -> None:
     met = {"VA": PeerRecord("0a" * 16, 3), "IR": PeerRecord("0b" * 16, 1)}
     with opened(tmp_path) as directory:
         assert directory.known("VA") is None
@@ -93,7 +93,7 @@ def test_peers_that_were_met_are_known_from_then_on(tmp_path: Path) -> None:
         assert said(tmp_path)["peers"] == {**before["peers"], "IR": ir}
 
 
-def test_a_peer_that_cannot_be_written_down_stays_unknown(tmp_path: Path) -> None:
+def test_a_peer_stays_unknown_if_the_identity_file_cannot_be_written(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
         resource.setrlimit(resource.RLIMIT_FSIZE, (20, hard))
@@ -106,7 +106,7 @@ def test_a_peer_that_cannot_be_written_down_stays_unknown(tmp_path: Path) -> Non
     assert said(tmp_path)["peers"] == {}
 
 
-def test_records_live_beside_the_identity(tmp_path: Path) -> None:
+def test_a_data_directory_holds_only_the_identity_the_lock_and_the_records(tmp_path: Path) -> None:
     for start in range(1, 3):
         with opened(tmp_path) as directory:
             store = WalStore.open(directory.records)
@@ -124,7 +124,9 @@ def test_records_live_beside_the_identity(tmp_path: Path) -> None:
         ({"secret": "0123"}, "written under another secret than that of the configuration"),
     ],
 )
-def test_a_directory_of_somebody_else_is_refused(tmp_path: Path, changes: dict[str, Any], complaint: str) -> None:
+def test_a_data_directory_of_another_replica_or_cluster_is_refused(
+    tmp_path: Path, changes: dict[str, Any], complaint: str
+) -> None:
     with opened(tmp_path) as directory:
         meet(directory, "VA")
     with pytest.raises(StorageError, match=complaint):
@@ -144,7 +146,9 @@ def test_a_directory_of_somebody_else_is_refused(tmp_path: Path, changes: dict[s
         {"secret": "0123"},
     ],
 )
-def test_a_first_configuration_with_a_typo_can_be_put_right(tmp_path: Path, typo: dict[str, Any]) -> None:
+def test_a_typo_in_the_first_configuration_can_be_corrected_before_any_peer_is_met(
+    tmp_path: Path, typo: dict[str, Any]
+) -> None:
     with opened(tmp_path, replace(OURS, **typo)) as directory:
         wrong = directory.identity
         store = WalStore.open(directory.records)
@@ -173,13 +177,13 @@ def test_a_member_that_was_never_met_can_be_renamed(tmp_path: Path) -> None:
         store.close()
 
 
-def test_a_replica_that_was_a_quorum_alone_keeps_what_it_acknowledged(tmp_path: Path) -> None:
+def test_a_sole_voter_keeps_its_membership_when_it_is_restarted_as_a_joiner(tmp_path: Path) -> None:
     opened(tmp_path, replace(OURS, members=("CA",))).close()
     with opened(tmp_path, replace(OURS, joined=True)) as directory:
         assert (directory.identity.members, directory.identity.joined) == (("CA",), False)
 
 
-def test_a_newer_schema_is_refused_whatever_its_fields(tmp_path: Path) -> None:
+def test_an_identity_with_a_newer_schema_is_refused_regardless_of_its_fields(tmp_path: Path) -> None:
     (tmp_path / "identity").write_text(json.dumps({"schema": SCHEMA_VERSION + 1, "realm": "shop"}))
     with pytest.raises(StorageError, match="Start the newer release"):
         opened(tmp_path)
@@ -236,7 +240,7 @@ def damaged_identities() -> dict[str, bytes]:
     }
 
 
-def test_no_flipped_bit_changes_an_identity_unnoticed(tmp_path: Path) -> None:
+def test_no_flipped_bit_changes_the_identity_file_unnoticed(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         meet(directory, "VA")
     intact = (tmp_path / "identity").read_bytes()
@@ -257,7 +261,7 @@ def test_a_damaged_identity_is_refused_and_left_as_it_is(tmp_path: Path, damage:
     assert (tmp_path / "identity").read_bytes() == garbage
 
 
-def test_a_directory_in_use_is_refused_and_free_again_when_closed(tmp_path: Path) -> None:
+def test_a_data_directory_in_use_is_refused_until_it_is_closed(tmp_path: Path) -> None:
     directory = opened(tmp_path)
     with pytest.raises(StorageError, match=rf"in use by another replica \(process {os.getpid()}\)"):
         opened(tmp_path)
@@ -280,7 +284,7 @@ sys.stdin.read()
 """
 
 
-def test_the_lock_is_between_processes_and_dies_with_its_holder(tmp_path: Path) -> None:
+def test_the_directory_lock_excludes_other_processes_and_ends_when_its_holder_dies(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:
@@ -300,7 +304,7 @@ def test_a_refused_directory_is_not_left_locked(tmp_path: Path) -> None:
             opened(tmp_path)
 
 
-def test_a_start_cut_short_while_writing_leaves_the_old_identity(tmp_path: Path) -> None:
+def test_a_crash_while_writing_the_identity_file_leaves_the_old_identity(tmp_path: Path) -> None:
     opened(tmp_path).close()
     (tmp_path / "identity.new").write_text('{"cluster": "sh')
     with opened(tmp_path) as directory:
@@ -308,7 +312,7 @@ def test_a_start_cut_short_while_writing_leaves_the_old_identity(tmp_path: Path)
     assert not (tmp_path / "identity.new").exists()
 
 
-def test_a_full_disk_is_explained_and_loses_nothing(tmp_path: Path) -> None:
+def test_opening_a_directory_on_a_full_disk_explains_the_error_and_loses_nothing(tmp_path: Path) -> None:
     opened(tmp_path).close()
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (20, hard))  # the lock's few bytes fit, the identity does not
@@ -322,14 +326,14 @@ def test_a_full_disk_is_explained_and_loses_nothing(tmp_path: Path) -> None:
         assert directory.identity.incarnation == 2
 
 
-def test_what_cannot_be_a_directory_is_explained(tmp_path: Path) -> None:
+def test_a_path_that_cannot_be_a_data_directory_is_refused_with_a_reason(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
         with pytest.raises(StorageError, match="cannot be used as a data directory"):
             opened(path)
 
 
-def test_a_directory_is_looked_at_or_used(tmp_path: Path) -> None:
+def test_inspection_and_use_of_a_data_directory_exclude_each_other(tmp_path: Path) -> None:
     opened(tmp_path).close()
     before = files(tmp_path)
     with looked_at(tmp_path), looked_at(tmp_path), pytest.raises(StorageError, match="looked at by `epaxos inspect`"):
@@ -339,7 +343,7 @@ def test_a_directory_is_looked_at_or_used(tmp_path: Path) -> None:
         raise AssertionError("looked at a directory in use")
 
 
-def test_looking_at_any_other_directory_is_refused(tmp_path: Path) -> None:
+def test_inspecting_a_folder_that_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="not a data directory"), looked_at(tmp_path):
         raise AssertionError("looked at nothing")
     assert list(tmp_path.iterdir()) == []
@@ -366,7 +370,7 @@ os._exit(0)
 
 
 @pytest.mark.parametrize("how", ["closed", "killed"])
-def test_a_forked_child_keeps_no_lock(tmp_path: Path, how: str) -> None:
+def test_a_forked_child_does_not_keep_the_directory_lock(tmp_path: Path, how: str) -> None:
     command = [sys.executable, "-c", FORKING, str(tmp_path), how]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdin and parent.stdout
@@ -377,14 +381,16 @@ def test_a_forked_child_keeps_no_lock(tmp_path: Path, how: str) -> None:
 
 
 @pytest.mark.parametrize("changes", [{"members": ("VA", "CA")}, {"protocol": "raft"}, {"joined": True}])
-def test_a_founder_that_has_voted_stays_what_it_was(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_an_initial_member_that_has_met_a_peer_keeps_its_stored_identity_despite_new_settings(
+    tmp_path: Path, changes: dict[str, Any]
+) -> None:
     with opened(tmp_path) as directory:
         meet(directory, "VA")
     with opened(tmp_path, replace(OURS, **changes)) as directory:
         assert all(getattr(directory.identity, key) == getattr(OURS, key) for key in changes)
 
 
-def test_a_directory_that_has_joined_never_founds(tmp_path: Path) -> None:
+def test_a_directory_that_has_joined_a_cluster_never_bootstraps_a_new_cluster(tmp_path: Path) -> None:
     opened(tmp_path).close()
     for owner in (replace(OURS, joined=True), OURS, replace(OURS, secret="0123")):
         with opened(tmp_path, owner) as directory:

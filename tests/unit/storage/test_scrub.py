@@ -43,7 +43,7 @@ def overwrite(file, at, data):
         os.pwrite(opened.fileno(), data, at)
 
 
-def test_a_scrub_beside_commits_finds_nothing(store):
+def test_a_scrub_during_commits_reports_no_damage(store):
     rng, numbers = random.Random(1), iter(range(1, 1 << 20))
 
     def write():
@@ -56,7 +56,7 @@ def test_a_scrub_beside_commits_finds_nothing(store):
         assert scrubbed(store, write) == ([], "")
 
 
-def test_a_scrub_does_not_chase_a_log_that_grows_faster_than_it_reads(store):
+def test_a_scrub_ends_although_the_log_grows_faster_than_it_reads(store):
     numbers = iter(range(1, 30))
 
     def append():
@@ -67,14 +67,14 @@ def test_a_scrub_does_not_chase_a_log_that_grows_faster_than_it_reads(store):
     assert scrubbed(store, append) == ([], "")
 
 
-def test_each_damaged_value_is_named_once(store, tmp_path):
+def test_a_scrub_reports_each_damaged_value_once(store, tmp_path):
     file, keys = tmp_path / "data.mdb", [b"key 0001", b"key 0500", b"key 0999"]
     for key in keys:
         overwrite(file, file.read_bytes().rindex(RECORDS[key][:12]), b"!")
     assert scrubbed(store) == (keys[::-1], "")
 
 
-def test_a_zeroed_page_is_reported_and_the_scrub_goes_on(store, tmp_path):
+def test_a_scrub_reports_a_zeroed_page_and_continues(store, tmp_path):
     file = tmp_path / "data.mdb"
     data = file.read_bytes()
     page = data.index(b"<value 0301>") // 4096
@@ -84,12 +84,12 @@ def test_a_zeroed_page_is_reported_and_the_scrub_goes_on(store, tmp_path):
 
 
 @pytest.mark.parametrize("page", [0, 1])
-def test_a_damaged_meta_page_is_reported(store, tmp_path, header_bytes, page):
+def test_a_scrub_reports_a_damaged_meta_page(store, tmp_path, header_bytes, page):
     overwrite(tmp_path / "data.mdb", page * 4096 + header_bytes, b"!")
     assert "meta page" in scrubbed(store)[1]
 
 
-def test_a_flipped_bit_in_a_page_never_raises_and_never_hides_a_wrong_record(store, tmp_path, header_bytes):
+def test_a_scrub_reports_a_flipped_bit_in_a_page_without_raising(store, tmp_path, header_bytes):
     file, rng = tmp_path / "data.mdb", random.Random(2)
     data = file.read_bytes()
     page = data.index(b"<value 0301>") // 4096 * 4096

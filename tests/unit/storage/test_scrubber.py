@@ -48,7 +48,9 @@ async def test_a_scrub_that_is_overdue_or_fails_is_reported_until_one_succeeds(s
         nursery.cancel_scope.cancel()
 
 
-async def test_a_running_replica_with_a_damaged_page_is_not_told_to_stop_the_others(store, monkeypatch, mock_clock):
+async def test_the_advice_for_a_damaged_page_does_not_tell_the_operator_to_stop_other_replicas(
+    store, monkeypatch, mock_clock
+):
     def step(scrub):
         scrub.bad_page, scrub.is_done = "page 7 has a wrong header", True
         return []
@@ -66,6 +68,6 @@ async def test_a_running_replica_with_a_damaged_page_is_not_told_to_stop_the_oth
     assert "recover" not in findings.damage
 
 
-async def test_a_replica_without_a_disk_refuses():
+async def test_a_replica_without_a_disk_refuses_a_scrub_request():
     with pytest.raises(Refused, match="no disk"):
         Scrubber(MemoryDisk(), DAY_S, Findings(Mock(), lambda: INTACT), Mock()).ask()

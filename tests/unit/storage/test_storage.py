@@ -50,11 +50,11 @@ def contents(store: Store) -> dict[bytes, bytes]:
 
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("keep", [0, 1, 4, 99])
-def test_the_memory_disk_conforms(check: Check, keep: int) -> None:
+def test_the_memory_disk_passes_the_store_conformance_suite(check: Check, keep: int) -> None:
     check(MemoryBench(keep))
 
 
-def test_the_suite_passes_a_sound_store_as_a_whole() -> None:
+def test_the_whole_conformance_suite_passes_a_correct_store() -> None:
     check_store(MemoryBench)
 
 
@@ -185,13 +185,13 @@ class SabotagedBench(MemoryBench):
 
 
 @pytest.mark.parametrize("broken", Delegate.__subclasses__(), ids=lambda broken: broken.__name__)
-def test_the_suite_finds_a_broken_promise(broken: type[Delegate]) -> None:
+def test_the_conformance_suite_fails_a_broken_store(broken: type[Delegate]) -> None:
     with pytest.raises(AssertionError):
         check_store(lambda: SabotagedBench(broken))
 
 
 @given(key=st.binary(min_size=1, max_size=20), value=st.binary(max_size=64), data=st.data())
-def test_a_changed_bit_or_key_or_length_fails_the_checksum(key: bytes, value: bytes, data: st.DataObject) -> None:
+def test_a_changed_bit_key_or_length_fails_the_record_checksum(key: bytes, value: bytes, data: st.DataObject) -> None:
     framed = frame(key, value)
     assert unframe(key, framed) == value
     bit = data.draw(st.integers(0, 8 * len(framed) - 1))
@@ -202,7 +202,7 @@ def test_a_changed_bit_or_key_or_length_fails_the_checksum(key: bytes, value: by
             unframe(wrong_key, wrong)
 
 
-def test_the_stored_form_is_a_little_endian_crc_of_key_and_value_and_then_the_value() -> None:
+def test_a_stored_record_is_a_little_endian_crc_of_key_and_value_followed_by_the_value() -> None:
     assert frame(b"1234", b"56789") == bytes.fromhex("2639f4cb") + b"56789"
 
 
@@ -210,7 +210,7 @@ def test_the_stored_form_is_a_little_endian_crc_of_key_and_value_and_then_the_va
 
 
 @given(seed=st.integers(0, 1 << 32))
-def test_a_crash_keeps_exactly_the_prefix_asked_for(seed: int) -> None:
+def test_a_crash_of_the_memory_disk_keeps_exactly_the_chosen_prefix_of_writes(seed: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk()
     model: list[dict[bytes, bytes]] = [{}]
@@ -227,7 +227,7 @@ def test_a_crash_keeps_exactly_the_prefix_asked_for(seed: int) -> None:
     assert contents(disk.crash(keep)) == model[synced + keep]
 
 
-def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
+def test_the_memory_disk_shows_no_write_before_a_sync() -> None:
     disk = MemoryDisk()
     disk.write(write_batch(4, [(b"k", b"v")]))
     disk.write(write_batch(9, [(b"l", b"v")]))
@@ -236,7 +236,7 @@ def test_the_memory_disk_shows_and_reports_nothing_before_a_sync() -> None:
     assert (disk.durable, contents(disk), disk.unsynced) == (4, {b"k": b"v"}, (9,))
 
 
-def test_a_damaged_record_fails_only_those_who_read_it() -> None:
+def test_a_damaged_record_fails_only_reads_of_that_record() -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1, [(b"k", b"7 bytes"), (b"l", b"v")]))
     disk.sync()
@@ -260,14 +260,14 @@ def test_the_old_incarnation_of_a_crashed_disk_cannot_write() -> None:
 
 
 @pytest.mark.parametrize("keep", [-1, 2])
-def test_a_crash_cannot_keep_write_batches_that_are_not_there(keep: int) -> None:
+def test_a_simulated_crash_refuses_to_keep_more_write_batches_than_are_unsynced(keep: int) -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1))
     with pytest.raises(ValueError, match="cannot keep"):
         disk.crash(keep)
 
 
-def test_copies_of_a_disk_go_their_own_ways() -> None:
+def test_a_copy_of_the_memory_disk_is_independent_of_the_original() -> None:
     disk = MemoryDisk()
     disk.write(write_batch(1, [(b"k", b"1")]))
     disk.sync()

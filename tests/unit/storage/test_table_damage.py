@@ -52,7 +52,7 @@ def scrubbed(store):
 
 
 @pytest.mark.parametrize("key", [b"f", b"l\0\1", b"l\0\4", b"l\0\x08", b"t"])
-def test_no_flipped_bit_of_a_key_hides_a_record(store, tmp_path, key):
+def test_a_flipped_bit_in_a_key_never_hides_a_record_silently(store, tmp_path, key):
     ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
     for bit in range(8 * len(key)):
         flip(file, bytes_ := [at + bit // 8 for at in ats], 1 << bit % 8)
@@ -69,7 +69,7 @@ def test_no_flipped_bit_of_a_key_hides_a_record(store, tmp_path, key):
 
 
 @pytest.mark.parametrize("key", [b"l\0\1", b"t"])
-def test_a_start_misses_no_record_whose_length_of_key_is_damaged(store, tmp_path, key):
+def test_a_start_detects_a_damaged_key_length(store, tmp_path, key):
     store.close()
     ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
     for bit in range(9):
@@ -82,7 +82,7 @@ def test_a_start_misses_no_record_whose_length_of_key_is_damaged(store, tmp_path
         flip(file, bytes_, 1 << bit % 8)
 
 
-def test_a_damaged_value_is_no_reason_to_doubt_the_gap_beside_it(store, tmp_path):
+def test_a_damaged_value_does_not_fail_lookups_of_absent_neighbouring_keys(store, tmp_path):
     flip(file := tmp_path / "data.mdb", places(file, b"<vote>"), 1)
     assert store.get(b"u") is None and store.get(b"s\0") is None and list(store.scan(b"s\0", b"t")) == []
 
@@ -116,7 +116,9 @@ def assert_not_read(store):
 
 @pytest.mark.parametrize("value", [b"new", None], ids=["written", "deleted"])
 @pytest.mark.parametrize("found_by", ["scrub", "start"])
-def test_an_unreadable_value_is_a_damaged_record_until_it_is_replaced(store, tmp_path, lose_sector, found_by, value):
+def test_an_unreadable_value_counts_as_a_damaged_record_until_it_is_replaced(
+    store, tmp_path, lose_sector, found_by, value
+):
     store.close()
     committed = threading.Event()
     if found_by == "start":
@@ -134,7 +136,7 @@ def test_an_unreadable_value_is_a_damaged_record_until_it_is_replaced(store, tmp
         assert restarted.get(b"s") == value
 
 
-def test_a_start_leaves_no_failed_read_in_the_page_cache(store, tmp_path, lose_sector, monkeypatch):
+def test_a_start_evicts_a_failed_read_from_the_page_cache(store, tmp_path, lose_sector, monkeypatch):
     store.close()
     lose_sector(3)
     monkeypatch.setattr(os, "posix_fadvise", advise := Mock())
@@ -150,7 +152,7 @@ def test_a_start_names_the_remedy_for_an_unreadable_page_of_lmdb(store, tmp_path
 
 
 @pytest.mark.parametrize("copies", [[0], [1], [0, 1]])
-def test_a_start_passes_over_one_unreadable_copy_of_the_newest_batch(tmp_path, monkeypatch, copies):
+def test_a_start_tolerates_one_unreadable_copy_of_the_newest_write_batch(tmp_path, monkeypatch, copies):
     with closing(WalStore.open(tmp_path / "live")) as store:
         store.write(WriteBatch(((b"t", b"<newest>"),), (), 1))
         while store.backlog_bytes:
@@ -172,7 +174,7 @@ def test_a_start_passes_over_one_unreadable_copy_of_the_newest_batch(tmp_path, m
         assert restarted.get(b"t") == b"<newest>"
 
 
-def test_a_value_without_its_first_page_is_never_deleted_and_stops_nothing(store, tmp_path):
+def test_a_value_without_its_first_page_is_never_deleted_and_does_not_stop_the_store(store, tmp_path):
     with (file := tmp_path / "data.mdb").open("r+b") as opened:
         os.pwrite(opened.fileno(), bytes(512), places(file, b"<large>")[0] // 4096 * 4096)
     found, scrub = scrubbed(store)

@@ -79,13 +79,13 @@ def used_pages(disk: Crashed, rng: random.Random) -> list[int]:
     return [0, *(rng.randrange(each.offset, each.end, PAGE) for each in chosen)]
 
 
-def test_a_power_cut_is_never_refused() -> None:
+def test_wal_recovery_never_mistakes_a_power_cut_for_damage() -> None:
     for seed in SEEDS:
         disk = crashed(random.Random(seed))
         disk.check_recovery(disk.data)
 
 
-def test_one_damaged_page_loses_nothing() -> None:
+def test_wal_recovery_loses_nothing_to_one_damaged_page() -> None:
     for seed in SEEDS:
         disk = crashed(rng := random.Random(seed))
         for at in used_pages(disk, rng):
@@ -95,7 +95,7 @@ def test_one_damaged_page_loses_nothing() -> None:
             disk.check_recovery(data)
 
 
-def test_a_cut_among_the_write_batches_is_refused() -> None:
+def test_wal_recovery_refuses_a_file_truncated_among_its_write_batches() -> None:
     for seed in SEEDS:
         disk = crashed(rng := random.Random(seed))
         for at in used_pages(disk, rng):
@@ -103,7 +103,7 @@ def test_a_cut_among_the_write_batches_is_refused() -> None:
                 disk.check_recovery(disk.data[: at + rng.choice((0, 1, PAGE))])
 
 
-def test_a_log_with_single_copies_may_end_at_its_last_write_batch() -> None:
+def test_a_wal_with_one_copy_of_each_write_batch_may_end_at_its_last_batch() -> None:
     batches = (wal.encode_write_batch(write_batch(n, [(b"k", b"v")]), PAGE, 1, 7, n, n - 1) for n in (1, 2, 3))
     wal.check_not_cut("log", b"".join(part for parts in batches for part in parts), Position(7, 1), PAGE)
 
@@ -111,12 +111,14 @@ def test_a_log_with_single_copies_may_end_at_its_last_write_batch() -> None:
 @pytest.mark.parametrize(
     ("name", "broken", "test"),
     [
-        ("COPIES", 1, test_one_damaged_page_loses_nothing),
-        ("check_not_cut", lambda *_: None, test_a_cut_among_the_write_batches_is_refused),
-        ("file_bytes", lambda end, _: end, test_a_cut_among_the_write_batches_is_refused),
+        ("COPIES", 1, test_wal_recovery_loses_nothing_to_one_damaged_page),
+        ("check_not_cut", lambda *_: None, test_wal_recovery_refuses_a_file_truncated_among_its_write_batches),
+        ("file_bytes", lambda end, _: end, test_wal_recovery_refuses_a_file_truncated_among_its_write_batches),
     ],
 )
-def test_a_mutant_dies(name: str, broken: object, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wal_damage_tests_catch_each_mutant(
+    name: str, broken: object, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(wal, name, broken)
     with pytest.raises((AssertionError, StorageError, pytest.fail.Exception)):
         test()

@@ -83,7 +83,7 @@ def run(file_class, seed, path, monkeypatch):
         assert file.durable() == BATCHES
 
 
-def test_a_cut_file_is_refused_and_a_power_cut_is_not(tmp_path, monkeypatch):
+def test_a_truncated_wal_file_is_refused_but_a_power_cut_is_survived(tmp_path, monkeypatch):
     for seed in SEEDS:
         run(WalFile, seed, tmp_path, monkeypatch)
 
@@ -102,6 +102,6 @@ class DurableBeforeHeader(WalFile):
 @pytest.mark.parametrize(
     ("mutant", "breach"), [(HeaderBeforeSync, "a power cut looks like"), (DurableBeforeHeader, "a cut loses")]
 )
-def test_a_mutant_dies(mutant, breach, tmp_path, monkeypatch):
+def test_the_wal_file_test_catches_each_mutant(mutant, breach, tmp_path, monkeypatch):
     with pytest.raises(AssertionError, match=breach):
         run(mutant, 0, tmp_path, monkeypatch)

@@ -71,7 +71,7 @@ def settle(store: WalStore) -> None:
 
 @pytest.mark.parametrize("log_bytes", [1 << 14, 1 << 16, wal_store.LOG_BYTES])
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
-def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path) -> None:
+def test_the_wal_store_passes_the_conformance_suite(check: Check, log_bytes: int, tmp_path: Path) -> None:
     bench = StagedBench(tmp_path / "records", log_bytes)
     try:
         check(bench)
@@ -80,11 +80,11 @@ def test_the_staged_store_conforms(check: Check, log_bytes: int, tmp_path: Path)
 
 
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
-def test_the_staged_store_conforms_without_a_compiler(
+def test_the_wal_store_passes_the_conformance_suite_with_the_pure_syncer(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=PureWorker))
-    test_the_staged_store_conforms(check, 1 << 16, tmp_path)
+    test_the_wal_store_passes_the_conformance_suite(check, 1 << 16, tmp_path)
 
 
 def contents(store: WalStore | Table | StoredRecords) -> dict[bytes, bytes]:
@@ -109,7 +109,7 @@ def written(path: Path, write_batches: int, value: bytes = b"x" * 100) -> tuple[
     return store, expected
 
 
-def test_a_directory_without_a_log_is_opened_and_left_as_it_was(tmp_path: Path) -> None:
+def test_a_table_without_a_wal_opens_and_stays_readable_without_it(tmp_path: Path) -> None:
     older = Table.open(tmp_path / "records")
     older.take({b"i": b"old"})
     older.close()
@@ -122,7 +122,7 @@ def test_a_directory_without_a_log_is_opened_and_left_as_it_was(tmp_path: Path) 
     older.close()
 
 
-def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> None:
+def test_a_wal_that_is_missing_outdated_or_foreign_is_refused(tmp_path: Path) -> None:
     store, _ = written(tmp_path / "a", 3)
     old_log = (tmp_path / "a" / "log").read_bytes()
     store.close()
@@ -151,7 +151,7 @@ def test_a_log_that_is_missing_older_or_foreign_is_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("value_bytes", [100, 3 << 20])
-def test_a_log_that_is_cut_anywhere_before_an_acknowledged_batch_is_refused(tmp_path: Path, value_bytes: int) -> None:
+def test_a_wal_truncated_before_the_end_of_an_acknowledged_batch_is_refused(tmp_path: Path, value_bytes: int) -> None:
     """The large batch reaches far beyond the size that any batch before it has needed."""
     store = WalStore.open(tmp_path / "a", log_bytes=1 << 26)
     store.write(write_batch(1, [(b"k", b"x" * value_bytes)]))
@@ -165,7 +165,7 @@ def test_a_log_that_is_cut_anywhere_before_an_acknowledged_batch_is_refused(tmp_
                 look(copy)
 
 
-def test_a_damaged_header_loses_nothing(tmp_path: Path) -> None:
+def test_a_damaged_wal_header_loses_no_record(tmp_path: Path) -> None:
     store, expected = written(tmp_path / "a", 3)
     copy = crashed(tmp_path / "a", store, tmp_path / "b")
     store.close()
@@ -177,7 +177,7 @@ def test_a_damaged_header_loses_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("room_bytes", [0, (1 << 20) + 10_000], ids=["nothing fits", "a write is cut short"])
-def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path, room_bytes: int) -> None:
+def test_a_wal_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, room_bytes: int) -> None:
     bench = StagedBench(tmp_path / "records", 1 << 22)
     store = bench.open()
     try:
@@ -196,7 +196,7 @@ def test_a_disk_that_is_full_for_the_log_is_named_with_what_to_do(tmp_path: Path
     store.close()
 
 
-def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_log(tmp_path: Path) -> None:
+def test_a_full_table_stalls_the_store_and_the_next_start_has_all_acknowledged_writes(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records", map_bytes=1 << 20, log_bytes=1 << 18)
     for write_seq in range(1, 700):
         store.write(write_batch(write_seq, [(b"%06d" % write_seq, bytes(3_000))]))
@@ -217,7 +217,9 @@ def test_a_full_table_holds_the_store_up_and_the_next_start_has_what_was_in_the_
     assert store.failure is None
 
 
-def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_ran_out_of_memory_closes_and_reports_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, expected = written(tmp_path, 3)
     monkeypatch.setattr(store._wal, "write", lambda *_: bytes(1 << 60))
     with pytest.raises(MemoryError):
@@ -228,7 +230,9 @@ def test_a_store_that_ran_out_of_memory_closes_and_says_so(tmp_path: Path, monke
         assert contents(store) == expected
 
 
-def test_a_store_without_memory_for_its_header_closes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_store_that_runs_out_of_memory_for_the_wal_header_still_closes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = WalStore.open(tmp_path)
     monkeypatch.setattr(wal_file, "encode_header", lambda *_: bytes(1 << 60))
     store.write(write_batch(1, [(b"k", bytes(3 << 20))]))
@@ -238,7 +242,7 @@ def test_a_store_without_memory_for_its_header_closes(tmp_path: Path, monkeypatc
     assert "out of memory" in str(store.failure) and store.durable == 0
 
 
-def test_the_room_of_a_large_write_batch_is_given_back_at_the_next_start(tmp_path: Path) -> None:
+def test_the_wal_space_of_a_large_write_batch_is_released_at_the_next_start(tmp_path: Path) -> None:
     for value_bytes in (1 << 23, 1):
         store = WalStore.open(tmp_path)
         store.write(write_batch(1, [(b"i", bytes(value_bytes))]))
@@ -293,7 +297,7 @@ def test_a_program_with_many_open_files_can_open_a_store(tmp_path: Path) -> None
         assert store.failure is None and store.durable == 1
 
 
-def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
+def test_waiting_on_a_closed_store_raises(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records")
     store.close()
     for call in (store.fileno, store.acknowledge):
@@ -301,7 +305,7 @@ def test_a_closed_store_cannot_be_waited_for(tmp_path: Path) -> None:
             call()
 
 
-def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
+def test_the_store_fails_when_its_write_backlog_exceeds_the_limit(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records", backlog_bytes_max=1000)
     with pytest.raises(StorageError, match="bytes wait for the disk and 1000 are allowed"):
         store.write(write_batch(1, [(b"k", b"x" * 1000)]))
@@ -312,7 +316,7 @@ def test_what_waits_for_the_disk_is_bounded(tmp_path: Path) -> None:
     assert store.durable == 0
 
 
-def test_the_counters_add_up(tmp_path: Path) -> None:
+def test_store_counters_report_syncs_records_and_bytes(tmp_path: Path) -> None:
     store = WalStore.open(tmp_path / "records")
     store.write(write_batch(1, [(b"a", b"123"), (b"b", b"4")]))
     settle(store)
@@ -325,7 +329,7 @@ def test_the_counters_add_up(tmp_path: Path) -> None:
     store.close()
 
 
-def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
+def test_opening_a_path_that_is_not_a_store_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     (tmp_path / "garbage").mkdir()
     (tmp_path / "garbage" / "data.mdb").write_bytes(random.Random(1).randbytes(1 << 14))
@@ -337,7 +341,7 @@ def test_what_is_not_a_store_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("map_bytes", "is_large"), [(1 << 27, False), (1 << 30, True)])
-def test_the_log_grows_for_speed_only_where_there_is_room(tmp_path, map_bytes, is_large):
+def test_the_wal_grows_for_speed_only_if_the_map_has_room(tmp_path, map_bytes, is_large):
     store = WalStore.open(tmp_path, map_bytes=map_bytes)
     for write_seq in range(1, 21):
         store.write(write_batch(write_seq, [(b"k", bytes(500_000))]))
