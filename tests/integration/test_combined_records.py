@@ -34,13 +34,13 @@ def combined(tmp_path: Path) -> Iterator[CombinedRecords]:
         yield CombinedRecords(stored.pop("CA"), stored)
 
 
-def test_a_damaged_value_comes_from_a_directory_with_a_sound_copy(combined: CombinedRecords) -> None:
+def test_recover_replaces_a_damaged_value_with_an_intact_copy_from_another_directory(combined: CombinedRecords) -> None:
     assert combined.get(b"batch") == b"set x"
     assert list(combined.scan(b"a", b"c")) == [(b"batch", b"set x")]
     assert combined.substituted == {b"batch": "VA"}
 
 
-def test_the_vote_of_another_replica_is_never_taken(combined: CombinedRecords) -> None:
+def test_recover_never_replaces_a_damaged_vote_with_the_vote_of_another_replica(combined: CombinedRecords) -> None:
     with pytest.raises(StorageError, match="fails its checksum"):
         combined.get(b"vote")
     assert not combined.substituted

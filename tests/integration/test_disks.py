@@ -18,7 +18,7 @@ pytestmark = pytest.mark.trio
 Cluster = VirtualCluster[History]
 
 
-async def test_nothing_is_answered_while_the_disk_is_stuck_and_everything_after(
+async def test_proposals_are_not_answered_while_the_disk_hangs_and_are_all_answered_afterwards(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes, elsewhere = Outcomes(), Outcomes()
@@ -43,7 +43,7 @@ async def test_nothing_is_answered_while_the_disk_is_stuck_and_everything_after(
     await quiet(cluster)
 
 
-async def test_a_disk_that_gets_stuck_at_any_moment_of_a_proposal(autojump_clock, cluster, monkeypatch):
+async def test_a_proposal_survives_a_disk_that_hangs_at_any_moment(autojump_clock, cluster, monkeypatch):
     # A checkpoint would depend on the stuck command, so that the peers recover it, and it is rightly answered.
     monkeypatch.setattr("epaxos.shell.comparison.LOOK_S", 10_000)
     outcomes = Outcomes()
@@ -64,7 +64,7 @@ async def test_a_disk_that_gets_stuck_at_any_moment_of_a_proposal(autojump_clock
     await quiet(cluster)
 
 
-async def test_deadlines_run_out_while_the_disk_is_stuck(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_proposal_deadlines_expire_while_the_disk_hangs(autojump_clock: MockClock, cluster: Cluster) -> None:
     outcomes = Outcomes()
     cluster.disks["CA"].stick()
     began_s = trio.current_time()
@@ -99,7 +99,9 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: Mock
     assert tasks() == before
 
 
-async def test_replicas_that_never_met_take_each_other_at_their_word(autojump_clock: MockClock, idle: Cluster) -> None:
+async def test_a_replica_that_no_peer_has_met_can_join_with_a_new_disk(
+    autojump_clock: MockClock, idle: Cluster
+) -> None:
     await idle.start("CA", "VA")
     await linked(idle)
     idle.disks["IR"] = VirtualDisk()
@@ -108,7 +110,7 @@ async def test_replicas_that_never_met_take_each_other_at_their_word(autojump_cl
     assert await idle.replicas["IR"].propose(b"together", writes=[b"k"]) == b"1"
 
 
-async def test_a_peer_that_cannot_be_written_down_is_not_linked_until_there_is_room(
+async def test_a_peer_is_not_linked_until_there_is_disk_space_to_record_it(
     autojump_clock: MockClock, idle: Cluster
 ) -> None:
     await idle.start("CA", "IR")
@@ -123,7 +125,9 @@ async def test_a_peer_that_cannot_be_written_down_is_not_linked_until_there_is_r
     await linked(idle)
 
 
-async def test_a_disk_keeps_its_lane_whatever_the_file_says(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_a_replica_keeps_its_lane_when_the_configuration_file_lists_replicas_in_another_order(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
     await cluster.stop()
     cluster.files["CA"] = replace(cluster.config, replicas=cluster.config.replicas[::-1])
     await cluster.start("CA", "IR")
@@ -180,7 +184,7 @@ def leave(cluster: Cluster, free_bytes: int | None, *names: str) -> None:
         cluster.disks[name].free_bytes = free_bytes
 
 
-async def test_full_disks_take_reads_and_no_writes_until_there_is_room(
+async def test_replicas_with_full_disks_serve_reads_and_reject_writes_until_there_is_room(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes = Outcomes()
@@ -203,7 +207,7 @@ async def test_full_disks_take_reads_and_no_writes_until_there_is_room(
     await quiet(cluster)
 
 
-async def test_a_disk_without_any_room_holds_its_replica_up_and_nothing_is_lost(
+async def test_a_replica_with_no_free_disk_space_stalls_and_loses_nothing(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     outcomes = Outcomes()
@@ -225,7 +229,7 @@ async def test_a_disk_without_any_room_holds_its_replica_up_and_nothing_is_lost(
     await quiet(cluster)
 
 
-async def test_a_disk_that_fails_while_more_is_written_is_told_of_once(
+async def test_a_disk_failure_during_further_writes_stops_the_replica_with_one_error(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     for _ in range(10):  # trio draws who is first: the one who learns that it failed, or the one who writes
@@ -244,7 +248,9 @@ async def test_a_disk_that_fails_while_more_is_written_is_told_of_once(
         await cluster.start("CA")
 
 
-async def test_links_are_not_read_while_the_disk_owes_too_much(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_peer_links_are_not_read_while_the_disk_backlog_is_too_large(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
     outcomes = Outcomes()
     disk = cluster.disks["IR"]
     disk.backlog_bytes_max = 8_000_000
@@ -260,7 +266,9 @@ async def test_links_are_not_read_while_the_disk_owes_too_much(autojump_clock: M
     await quiet(cluster)
 
 
-async def test_clients_are_told_busy_while_the_disk_owes_too_much(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_clients_are_rejected_as_busy_while_the_disk_backlog_is_too_large(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
     outcomes = Outcomes()
     disk = cluster.disks["CA"]
     disk.backlog_bytes_max = 8_000_000

@@ -40,7 +40,7 @@ def stormy(config: Config, seed: int, *, ticks: bool = False) -> list[object]:
     return told
 
 
-def test_one_seed_is_one_run(make_config: MakeConfig) -> None:
+def test_a_run_in_virtual_time_is_determined_by_its_seed(make_config: MakeConfig) -> None:
     runs = [stormy(make_config(3), 1), stormy(make_config(3), 1, ticks=True), stormy(make_config(3), 2)]
     assert len(runs[0]) > 100
     assert runs[0] == runs[1]

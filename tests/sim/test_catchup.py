@@ -24,13 +24,13 @@ def result() -> CatchupResult:
     return run_catchup(CatchupOptions(away=1_000))
 
 
-def test_it_learns_what_it_missed_at_a_bounded_rate_and_the_others_do_not_notice(result: CatchupResult) -> None:
+def test_a_returning_replica_catches_up_at_a_bounded_rate_without_slowing_the_others(result: CatchupResult) -> None:
     assert result.missed >= 1_000 and result.took_us is not None
     assert result.wrong == [], as_table(result)
     assert max(each["missing"] for each in result.shown) > 200, "its status says how far it is"
 
 
-def test_a_link_that_breaks_meanwhile_costs_its_clients_no_more_than_a_few_round_trips() -> None:
+def test_a_link_flap_during_catch_up_costs_clients_only_a_few_round_trips() -> None:
     """Everybody writes one key, so whoever returns answers for it only when nothing is missing. What was on its way on
     the link that broke must not be waited for as long as anything comes, which under load is for ever."""
     matrix = load("gryff5")
@@ -50,7 +50,7 @@ def test_a_link_that_breaks_meanwhile_costs_its_clients_no_more_than_a_few_round
 
 
 @pytest.mark.parametrize("seed", [2, 5])
-def test_what_a_returned_replica_is_asked_at_once_waits_for_links_and_for_no_timeout(seed: int) -> None:
+def test_the_first_commands_at_a_restarted_replica_wait_for_its_links_but_for_no_timeout(seed: int) -> None:
     """Its own links are there before those to it, so what it sends over them is answered in vain. A link is up after
     three round trips at the latest; half a round trip later it is known to be, and then it takes one more."""
     matrix = load("gryff5")
@@ -88,7 +88,7 @@ def most_bytes_waiting(ahead_bytes: int) -> int:
     return most_bytes
 
 
-def test_a_lane_of_large_writes_waits_for_a_lane_of_many_small_ones() -> None:
+def test_catch_up_bounds_the_buffered_large_writes_that_wait_for_a_lane_of_small_writes() -> None:
     assert most_bytes_waiting(1 << 20) < 4 << 20 < 16 << 20 < most_bytes_waiting(1 << 40)
 
 
@@ -97,14 +97,14 @@ def own_or_shared(site: int, number: int) -> bytes:
     return b"%d" % site if number % 10 else b"shared"
 
 
-def test_the_command_line_says_the_same() -> None:
+def test_bench_catchup_reports_the_result_as_json() -> None:
     ran = CliRunner().invoke(bench, ["catchup", "--away", "300", "--json"])
     assert ran.exit_code == 0, ran.output
     said = json.loads(ran.stdout)
     assert said["missed"] >= 300 and said["took_us"] is not None and said["wrong"] == []
 
 
-def test_the_status_of_a_replica_says_how_many_are_left_and_how_fast_it_goes() -> None:
+def test_status_shows_the_remaining_instances_and_the_rate_of_catch_up() -> None:
     status = {
         "name": "JP",
         "protocol": "epaxos",

@@ -32,6 +32,8 @@ def longest_wait(before: str, after: str, voters: list[int]) -> tuple[int, int]:
 
 @pytest.mark.parametrize("voters", [[0, 1, 2], [0, 1, 4], [0, 1, 2, 3, 4]], ids=["same", "replace", "grow"])
 @pytest.mark.parametrize(("before", "after"), [("epaxos", "epaxos"), ("epaxos", "raft"), ("raft", "epaxos")])
-def test_no_client_waits_longer_than_three_round_trips(before: str, after: str, voters: list[int]) -> None:
+def test_a_configuration_change_delays_no_client_by_three_round_trips(
+    before: str, after: str, voters: list[int]
+) -> None:
     wait_us, round_trip_us = longest_wait(before, after, voters)
     assert wait_us < 3 * round_trip_us

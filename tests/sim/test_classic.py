@@ -12,7 +12,7 @@ NAMES = ("paxos", "vr", "zab")
 pytestmark = pytest.mark.slow
 
 
-def test_each_site_is_near_its_bound() -> None:
+def test_the_latency_of_leader_protocols_at_each_site_is_near_its_lower_bound() -> None:
     options = CompareOptions(backend="virtual", protocols=NAMES, conflicts=(0.0,), leaders=("best",), seconds=2)
     cells = run_compare(options, lambda words: None).cells
     assert [cell.protocol for cell in cells] == list(NAMES)

@@ -23,14 +23,14 @@ def measured(*words: str) -> Any:
     return result(*words)["cells"]["gryff5"]
 
 
-def test_a_hot_key_is_ahead_of_the_best_raft_leader() -> None:
+def test_scheduled_epaxos_on_a_hot_key_is_faster_than_raft_with_the_best_leader() -> None:
     hot = measured("--loads", "hot", "--seconds", "2")["hot"]
     assert hot["epaxos"]["core_us"] == 0 and "core_us" not in hot["classic"]
     for metric in ("p50_us", "p99_us"):
         assert hot["epaxos"][metric] < hot["raft"][metric] < hot["classic"][metric]
 
 
-def test_faults_cost_a_bounded_time() -> None:
+def test_a_dead_site_or_a_clock_fault_delays_a_hot_key_for_a_bounded_time() -> None:
     cells = measured("--loads", "death,skew,jump-back", "--systems", "epaxos", "--seconds", "2")
     death, skew, jump = (cell["epaxos"] for cell in cells.values())
     assert death["other_max_us"] < 250_000 < death["hot_max_us"] < 800_000
@@ -38,18 +38,18 @@ def test_faults_cost_a_bounded_time() -> None:
     assert jump["hot_max_us"] < 300_000
 
 
-def test_a_member_whose_last_messages_are_lost_costs_a_bounded_time() -> None:
+def test_a_fixed_quorum_member_that_is_cut_off_delays_a_hot_key_for_a_bounded_time() -> None:
     cells = measured("--loads", "cut-off", "--systems", "epaxos", "--seconds", "1", "--rate", "25")
     assert cells["cut-off"]["epaxos"]["hot_max_us"] < 800_000
 
 
-def test_slow_disks_cost_a_bounded_time() -> None:
+def test_slow_disks_delay_a_hot_key_for_a_bounded_time() -> None:
     cells = measured("--loads", "slow-disk,slow-disks", "--systems", "epaxos", "--seconds", "2")
     assert cells["slow-disk"]["epaxos"]["hot_max_us"] < 800_000
     assert cells["slow-disks"]["epaxos"]["hot_max_us"] < 600_000
 
 
-def test_each_site_dies_in_turn_and_its_clients_turn_to_the_nearest_replica() -> None:
+def test_bench_contention_kills_each_site_in_turn_and_moves_its_clients_to_the_nearest_replica() -> None:
     words = ["--matrix", "gryff5:3", "--loads", "death", "--systems", "raft,raft-tuned", "--seconds", "1"]
     said = result(*words, "--each-victim", "--jobs", "2")
     runs = {(run["victim"], run["system"]): run["metrics"] for run in said["runs"]}
@@ -61,6 +61,6 @@ def test_each_site_dies_in_turn_and_its_clients_turn_to_the_nearest_replica() ->
 
 
 @pytest.mark.parametrize("words", [["--loads", "warm"], ["--systems", ""], ["--matrix", "gryff5:9"]])
-def test_unknown_choices_are_refused(words: list[str]) -> None:
+def test_bench_contention_refuses_unknown_choices(words: list[str]) -> None:
     ran = CliRunner().invoke(bench, ["contention", *words])
     assert ran.exit_code != 0 and words[0] in ran.output + str(ran.exception)

@@ -24,7 +24,7 @@ class _OwnOpinion(PyKv):
         return replies.NIL if is_gone else super().apply_at(position, command)
 
 
-def test_a_machine_that_answers_by_the_clock_is_found() -> None:
+def test_the_simulator_catches_a_machine_that_expires_keys_by_its_local_clock() -> None:
     slow = frozenset({"bandwidth", "freeze", "hung_disk", "large_state"})
     runs = (run_seed(seed, play=lifetimes(_OwnOpinion), without=slow) for seed in range(41, 241))
     found = (each for run in runs for each in run.violations)

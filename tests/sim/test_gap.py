@@ -42,14 +42,14 @@ def latency_us(protocol, rate_per_s, seconds, *, cost=None, conditions=None, see
 @pytest.mark.parametrize(
     "protocol", [pytest.param(name, marks=[pytest.mark.slow] * (name not in ("epaxos", "raft"))) for name in PROTOCOLS]
 )
-def test_the_gap_lowers_the_latency_of_replicas_that_lack_processors(protocol, monkeypatch):
+def test_the_gap_between_batches_lowers_the_latency_of_cpu_bound_replicas(protocol, monkeypatch):
     with_us, _ = latency_us(protocol, 150, 2, cost=COST)
     monkeypatch.setattr(gap, "GAP_MAX_US", 0)
     assert with_us < 0.95 * latency_us(protocol, 150, 2, cost=COST)[0]
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-def test_a_light_load_is_as_fast_as_without_the_gap(protocol, monkeypatch):
+def test_the_gap_between_batches_does_not_slow_a_light_load(protocol, monkeypatch):
     median_us, p99_us = latency_us(protocol, 20, 4)
     monkeypatch.setattr(gap, "GAP_MAX_US", 0)
     free_median_us, free_p99_us = latency_us(protocol, 20, 4)
@@ -59,7 +59,7 @@ def test_a_light_load_is_as_fast_as_without_the_gap(protocol, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("conditions", ["jitter=5ms", "jitter=20ms", "loss=1%"])
-def test_lossy_links_are_not_taken_for_load(protocol, conditions, monkeypatch):
+def test_the_gap_between_batches_does_not_mistake_lossy_links_for_load(protocol, conditions, monkeypatch):
     def mean_us():
         seeds = range(10) if "loss" in conditions else [1]  # which messages are lost moves one run by up to a tenth
         return mean(latency_us(protocol, 25, 12, conditions=conditions, seed=seed)[0] for seed in seeds)

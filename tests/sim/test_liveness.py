@@ -44,7 +44,7 @@ def seeds_with_only(kind: str, protocol: str) -> Iterator[SeedResult]:
     return (run_seed(seed, protocol=protocol, n=3, without=faults.KINDS.keys() - {kind}) for seed in islice(seeds, 20))
 
 
-def test_messages_queue_on_a_narrow_link_and_a_full_queue_drops_them() -> None:
+def test_a_simulated_narrow_link_queues_messages_and_drops_them_when_the_queue_is_full() -> None:
     calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
     swarm = replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000, queue_bytes=150)
     network = Network(2, swarm, Random(0))
@@ -55,12 +55,12 @@ def test_messages_queue_on_a_narrow_link_and_a_full_queue_drops_them() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-def test_a_large_state_is_fetched(protocol: str) -> None:
+def test_a_simulated_replica_fetches_a_large_snapshot_without_violations(protocol: str) -> None:
     fetched = next(result for result in seeds_with_only(faults.LARGE_STATE, protocol) if result.installed)
     assert fetched.violations == ()
 
 
-def test_followers_that_trust_a_frozen_leader_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulator_catches_followers_that_keep_trusting_a_frozen_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     due = Elect.due
     monkeypatch.setattr(Elect, "due", lambda self: due(self) if self.state.leader is None else None)
     found = next(each for result in seeds_with_only(faults.FREEZE, "raft") for each in result.violations)
@@ -68,7 +68,7 @@ def test_followers_that_trust_a_frozen_leader_are_noticed(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("copies", "words"), [(0, "never caught up"), (6, "bytes to catch up")])
-def test_a_state_that_is_sent_never_or_many_times_is_noticed(
+def test_the_simulator_catches_a_snapshot_that_is_sent_never_or_many_times(
     monkeypatch: pytest.MonkeyPatch, copies: int, words: str
 ) -> None:
     send = SimCluster.send
@@ -81,56 +81,60 @@ def test_a_state_that_is_sent_never_or_many_times_is_noticed(
     assert found.startswith("catch_up: ") and words in found
 
 
-def test_no_fetched_state_is_lost_after_the_faults_have_ended() -> None:
+def test_the_simulator_loses_no_fetched_snapshot_after_the_faults_have_ended() -> None:
     kinds = {faults.LOST_WRITES, faults.LARGE_STATE}
     seeds = (seed for seed in count() if kinds <= set(faults.draw(Forks(seed), 3).kinds))
     runs = (run_seed(seed, protocol="raft", n=3) for seed in islice(seeds, 20))
     assert next(result for result in runs if result.installed or result.violations).violations == ()
 
 
-def test_a_cluster_that_never_logged_anything_comes_to_rest() -> None:
+def test_a_simulated_cluster_without_any_commands_becomes_quiescent() -> None:
     result = run_seed(1, protocol="paxos", n=3, without=faults.KINDS, commands=0)
     assert result.instances == 0 and result.violations == ()
 
 
-def test_a_window_of_one_entry_on_a_long_link_gets_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulator_allows_time_for_a_one_entry_window_but_catches_a_closed_window(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert run_seed(NARROW_SEED, protocol="raft", n=3).violations == ()
     monkeypatch.setattr(Window, "is_open", lambda self: False)
     assert run_seed(NARROW_SEED, protocol="raft", n=3).violations[0].startswith("convergence: ")
 
 
-def test_a_storm_of_copies_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulator_catches_endless_resending(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_seed(REORDERING_SEED, protocol="vr", n=3).violations == ()
     monkeypatch.setattr(History, "may_report_gap", lambda self: True)
     assert "never stops sending" in run_seed(REORDERING_SEED, protocol="vr", n=3).violations[0]
 
 
-def test_heartbeats_are_no_storm() -> None:
+def test_the_simulator_does_not_count_heartbeats_as_endless_resending() -> None:
     assert run_seed(WAITING_SEED, protocol="raft", n=3).violations == ()
 
 
-def test_probes_are_no_storm() -> None:
+def test_the_simulator_does_not_count_probes_as_endless_resending() -> None:
     assert run_seed(PINNED_SEED, protocol="vr", n=5).violations == ()
 
 
-def test_a_throttled_link_sends_slowly_until_its_time() -> None:
+def test_a_throttled_simulated_link_sends_slowly_until_the_throttle_ends() -> None:
     calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
     network = Network(2, replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000), Random(0))
     network.throttle(0, 1, 1_500)
     assert [network.arrivals(0, 1, 0, "any", 100) for _ in range(3)] == [(1_007,), (1_557,), (1_657,)]
 
 
-def test_a_burst_of_large_values_passes() -> None:
+def test_the_overload_workload_passes_with_a_burst_of_large_values() -> None:
     assert run_seed(BURST_SEED, n=3, play=LOADS["overload"]()).violations == ()
 
 
-def test_a_quiet_moment_does_not_make_the_links_too_narrow() -> None:
+def test_the_overload_workload_passes_when_its_load_is_sparse_at_first() -> None:
     assert run_seed(SPARSE_SEED, n=7, play=LOADS["overload"]()).violations == ()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("invariants", "name"), [(ALL, "single_copy"), (OUTSIDE, "back_to_normal")])
-def test_copies_without_an_echo_are_noticed(monkeypatch: pytest.MonkeyPatch, invariants: Any, name: str) -> None:
+def test_the_simulator_catches_messages_that_are_resent_before_the_link_has_drained(
+    monkeypatch: pytest.MonkeyPatch, invariants: Any, name: str
+) -> None:
     monkeypatch.setattr(Echoes, "has_cleared", lambda self, peer, sent_us: True)
     (found,) = run_seed(BURST_SEED, n=3, play=LOADS["overload"]()._replace(invariants=invariants)).violations
     assert found.startswith(f"{name}: ")

@@ -23,6 +23,6 @@ class _BlindKv(PyKv):
         self.store = _Blind()
 
 
-def test_a_machine_that_forgets_who_watches_is_found() -> None:
+def test_the_simulator_catches_a_machine_that_ignores_watched_keys() -> None:
     found = [violation for seed in range(1, 4) for violation in run_seed(seed, play=optimistic(_BlindKv)).violations]
     assert found

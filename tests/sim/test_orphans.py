@@ -13,13 +13,13 @@ from epaxos.bench.experiments.recovery import RecoveryOptions, as_table, run_rec
 pytestmark = pytest.mark.slow
 
 
-def test_what_a_dead_coordinator_left_is_finished_within_three_round_trips() -> None:
+def test_instances_of_a_dead_coordinator_are_recovered_within_three_round_trips() -> None:
     result = run_recovery(RecoveryOptions(runs=5, detect_ms=200))
     assert len(result.orphans) >= 5
     assert result.wrong == [], as_table(result)
 
 
-def test_the_command_line_says_the_same() -> None:
+def test_bench_recovery_reports_the_result_as_json() -> None:
     words = ["recovery", "--matrix", "gryff5", "--runs", "2", "--detect-ms", "200", "--json"]
     ran = CliRunner().invoke(bench, words)
     assert ran.exit_code == 0, ran.output

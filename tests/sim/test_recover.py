@@ -171,32 +171,32 @@ def disasters(protocol, seeds, sizes=(3, 4, 5), kind=Doomed):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_the_report_of_a_recovery_is_true(protocol):
+def test_the_report_of_a_disaster_recovery_matches_the_recovered_data(protocol):
     seen = disasters(protocol, SEEDS)
     print(protocol, dict(seen))
     assert 0 < seen["quorum"] < seen["disasters"]
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_the_recovery_of_a_plain_log_keeps_its_offsets(protocol):
+def test_disaster_recovery_of_a_plain_log_keeps_its_offsets(protocol):
     seen = disasters(protocol, SEEDS, kind=DoomedLog)
     print(protocol, dict(seen))
     assert 0 < seen["quorum"] < seen["disasters"]
 
 
-def test_the_report_is_true_for_a_protocol_that_salvages_nothing(tmp_path):
+def test_the_disaster_recovery_report_is_correct_for_a_protocol_without_salvage(tmp_path):
     with offering(tmp_path, mencius(), mencius="epaxos_mencius:SPEC"):
         seen = disasters("mencius", SEEDS)
     assert 0 < seen["quorum"] < seen["disasters"]
 
 
-def test_without_salvage_half_of_the_voters_lose_writes(monkeypatch):
+def test_disaster_recovery_from_half_of_the_voters_loses_writes_if_salvage_is_removed(monkeypatch):
     monkeypatch.setattr(recover.Recovery, "_salvage", lambda self: None)
     with pytest.raises(AssertionError, match="lost"):
         disasters("epaxos", 100, [4])
 
 
-def test_without_the_barrier_a_quorum_loses_writes(monkeypatch):
+def test_disaster_recovery_from_a_quorum_loses_writes_if_its_barrier_is_removed(monkeypatch):
     monkeypatch.setattr(rerun.Rerun, "run", lambda self: 2 * len(self.voters) > self.configuration.n)
     with pytest.raises(AssertionError, match="lost"):
         disasters("epaxos", 100, [3])

@@ -126,11 +126,11 @@ def run_seed(seed):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_after_a_repair_all_restart_and_have_every_acknowledged_write(seed):
+def test_all_replicas_restart_with_every_acknowledged_write_after_a_repair(seed):
     run_seed(seed)
 
 
-def test_mutant_that_reports_a_repair_before_it_is_stored(monkeypatch):
+def test_the_repair_test_catches_a_repair_that_is_reported_before_it_is_durable(monkeypatch):
     def on_compaction(self, now_us, step=repair.Repair.step):
         self.pending = {key: 0 if self._is_garbage(key) else scc for key, scc in self.pending.items()}
         return step(self, now_us) and None
@@ -142,7 +142,7 @@ def test_mutant_that_reports_a_repair_before_it_is_stored(monkeypatch):
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-def test_a_repair_keeps_the_log_after_the_record_and_waits_for_pins(protocol):
+def test_a_repair_waits_for_pins_and_keeps_the_log_after_the_damaged_record(protocol):
     cluster = begun(protocol, **RETAINING)
     cluster.turn(0, Pin(PeerId(99), 0))
     checkpoint(cluster, 3)
@@ -155,7 +155,7 @@ def test_a_repair_keeps_the_log_after_the_record_and_waits_for_pins(protocol):
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-def test_a_peer_that_asks_for_two_damaged_snapshots_gets_a_new_one(protocol):
+def test_a_fetching_replica_gets_a_new_snapshot_if_the_snapshots_of_both_peers_are_damaged(protocol):
     cluster = left_behind(protocol)
     for i in (0, 1):
         cluster.sites[i].disk.damage(part_key(2, 0))
@@ -214,7 +214,7 @@ def stranded(protocol):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_confirmed_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
+def test_a_confirmed_snapshot_replaces_the_damaged_only_copy_of_a_write(protocol):
     cluster, key = stranded(protocol)
     checkpoint(cluster)
     cluster.crash(1)
@@ -224,7 +224,7 @@ def test_a_confirmed_snapshot_stands_in_for_the_only_copy_of_a_write(protocol):
     assert balance(cluster, 2) == INTACT and not pending(cluster, 0)
 
 
-def test_a_dispute_ends_the_transfer_of_an_unconfirmed_snapshot():
+def test_a_snapshot_transfer_ends_when_the_digest_of_its_unconfirmed_snapshot_is_disputed():
     """The memory of A is damaged. With C's copy its state would have a majority, and the healthy B would stop."""
     cluster = begun(**RETAINING)
     cluster.crash(2)
@@ -241,7 +241,7 @@ def test_a_dispute_ends_the_transfer_of_an_unconfirmed_snapshot():
     assert status(cluster, 0)["differs_from"] and not is_answered(Fetch(number=1, part=1))
 
 
-def test_a_disk_with_too_many_damaged_records_is_never_reported_as_sound(monkeypatch):
+def test_damaged_records_beyond_the_repair_limit_stay_reported(monkeypatch):
     monkeypatch.setattr(repair, "KEYS_MAX", 1)
     cluster = begun(**RETAINING)
     for key in (keys := replaceable(cluster, 0)[:2]):
@@ -251,7 +251,7 @@ def test_a_disk_with_too_many_damaged_records_is_never_reported_as_sound(monkeyp
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS[1:])
-def test_a_start_passes_over_all_covered_entries_or_a_damaged_summary(protocol):
+def test_a_start_tolerates_a_damaged_summary_or_damaged_entries_that_its_snapshot_covers(protocol):
     for keys in ([entry_key(index) for index in (1, 2)], [SUMMARY_KEY]):
         cluster = begun(protocol, **RETAINING)
         checkpoint(cluster)
@@ -262,7 +262,7 @@ def test_a_start_passes_over_all_covered_entries_or_a_damaged_summary(protocol):
         assert balance(cluster, 1) == INTACT
 
 
-def test_a_start_with_a_database_passes_over_results_that_its_snapshot_has():
+def test_a_start_with_a_database_tolerates_damaged_results_that_its_snapshot_covers():
     cluster = begun(databases=True, **RETAINING)
     checkpoint(cluster)
     cluster.crash(1)
@@ -274,8 +274,8 @@ def test_a_start_with_a_database_passes_over_results_that_its_snapshot_has():
     assert balance(cluster, 1) == INTACT
 
 
-def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():
-    """It needs that vote itself. If it went on, it would have entered the ballot by halves."""
+def test_a_paxos_acceptor_stops_on_a_damaged_vote_that_it_has_not_executed():
+    """It needs that vote itself. If it continued, it would have joined the ballot only in part."""
     cluster = ByHand(3, protocol="paxos", batch_age_us=0)
     cluster.wake(0, "election")
     cluster.settle()
@@ -292,7 +292,7 @@ def test_a_paxos_acceptor_stops_for_a_vote_that_it_has_not_executed():
         cluster.deliver(prepare)
 
 
-def test_without_a_majority_nothing_is_compacted_and_the_damage_stays_reported():
+def test_damage_stays_reported_and_nothing_is_compacted_without_a_majority():
     cluster = begun(**RETAINING)
     cluster.crash(1)
     cluster.crash(2)
@@ -311,7 +311,7 @@ def test_an_idle_cluster_compares_its_states_after_two_scrubs():
     assert [site.up for site in cluster.sites] == [True, False, True]
 
 
-def test_garbage_around_damage_is_found_in_both_stages():
+def test_a_garbage_scan_lists_records_around_damaged_records_in_memtable_and_table():
     disk = MemoryDisk()
     disk.write(WriteBatch(((b"a", b"1"), (b"c", b"1"), (b"e", b"1")), (), 1))
     disk.sync()
@@ -322,7 +322,7 @@ def test_garbage_around_damage_is_found_in_both_stages():
     assert list(scan_garbage(disk, b"a", b"z")) == [(b"a", 1), (b"b", 2), (b"c", 0), (b"f", 1)]
 
 
-def test_a_scan_of_a_later_epoch_gets_past_a_damaged_record():
+def test_a_garbage_scan_of_a_later_epoch_continues_past_a_damaged_record():
     disk = MemoryDisk()
     disk.write(WriteBatch(tuple((protocol_prefix(1) + key, b"1") for key in (b"l1", b"l2", b"l3")), (), 1))
     disk.sync()
@@ -331,7 +331,7 @@ def test_a_scan_of_a_later_epoch_gets_past_a_damaged_record():
     assert list(islice(found, 4)) == [(b"l1", 1), (b"l2", 0), (b"l3", 1)]
 
 
-def test_a_repair_asks_again_for_a_checkpoint_that_the_others_have_skipped():
+def test_a_repair_requests_another_checkpoint_if_the_peers_skipped_its_snapshot():
     cluster = begun(**RETAINING)
     cluster.submit(0, set_("late", "v"))
     run(cluster, 1)

@@ -20,7 +20,7 @@ SEEDS = range(20)
 
 
 @pytest.mark.parametrize("n", [1, 3, 5])
-def test_the_sequencer_keeps_every_promise(n: int) -> None:
+def test_a_minimal_sequencer_protocol_passes_all_invariants(n: int) -> None:
     """Its leader is fixed, so it cannot serve while that replica is silent."""
     results = [run_seed(seed, protocol=factory(Sequencer), n=n, without=SILENCES) for seed in SEEDS]
     assert [result.violations for result in results] == [()] * len(SEEDS)
@@ -79,13 +79,13 @@ class Broken(Sequencer):
         (Broken, {"exception"}),
     ],
 )
-def test_a_wrong_sequencer_is_found_out(kind: type[Sequencer], invariants: set[str]) -> None:
+def test_the_simulator_catches_a_faulty_sequencer_protocol(kind: type[Sequencer], invariants: set[str]) -> None:
     runs = (run_seed(seed, protocol=factory(kind), n=3) for seed in SEEDS)
     found = ((run.seed, violation) for run in runs for violation in run.violations)
     seed, violation = next((seed, each) for seed, each in found if each.partition(":")[0] in invariants)
     assert f"epaxos sim --seed {seed}" in violation
 
 
-def test_a_run_that_would_never_end_is_stopped() -> None:
+def test_the_simulator_stops_a_run_that_would_never_end() -> None:
     (violation,) = run_seed(1, protocol=factory(Chatty), n=3).violations
     assert violation.startswith("convergence") and "events" in violation

@@ -25,7 +25,7 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> HotkeyResult:
     return run_hotkey(HotkeyOptions(matrix=str(matrix), seconds=2, rate_per_s=150, window=4))
 
 
-def test_with_the_window_every_command_executes_in_time_and_in_groups_of_bounded_size(result: HotkeyResult) -> None:
+def test_the_proposal_window_lets_a_hot_key_execute_under_load_in_sccs_of_bounded_size(result: HotkeyResult) -> None:
     load = result.loaded
     assert load.answered == load.asked > 700
     assert load.while_loaded > 0.8 * load.asked
@@ -33,14 +33,14 @@ def test_with_the_window_every_command_executes_in_time_and_in_groups_of_bounded
     assert result.wrong == [], as_table(result)
 
 
-def test_without_it_nothing_executes_while_the_load_lasts(result: HotkeyResult) -> None:
+def test_a_hot_key_without_the_proposal_window_executes_nothing_while_the_load_lasts(result: HotkeyResult) -> None:
     control = result.control
     assert control.while_loaded < 0.05 * control.asked, "the chain never ends, so what is in it never runs"
     assert control.answered == control.asked, "safety is untouched, and the end of the load ends the chain"
     assert control.largest_group > 20 * result.group_bound, "an SCC counts batches, and commands share them"
 
 
-def test_the_command_line_says_the_same(result: HotkeyResult) -> None:
+def test_bench_hotkey_reports_the_result_as_json(result: HotkeyResult) -> None:
     words = ["hotkey", "--matrix", result.options.matrix, "--seconds", "2", "--rate", "150", "--window", "4", "--json"]
     ran = CliRunner().invoke(bench, words)
     assert ran.exit_code == 0, ran.output
