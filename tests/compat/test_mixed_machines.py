@@ -19,7 +19,7 @@ CHECKPOINTS = "replica.status()['checkpoints']"
 
 
 @pytest.mark.parametrize("kind", ["Tickets", "StoredTickets"])
-def test_no_answered_command_is_lost_or_moved_on_the_way_up_back_and_up(kind, tmp_path, cluster_text):
+def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind, tmp_path, cluster_text):
     if not LAST.in_history:
         pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
     released, answers = LAST.unpack(tmp_path / "released"), {}

@@ -23,7 +23,7 @@ def test_nothing_that_a_release_offered_is_lost(version: str, today: dict[str, s
     assert surface.lost(surface.load(version), today) == []
 
 
-def test_less_need_and_a_wider_range_are_no_loss() -> None:
+def test_fewer_required_arguments_and_a_wider_range_do_not_break_the_surface() -> None:
     released = {"f": {"needs a, b"}, "cluster.toml limits.window": {"may be 1"}}
     assert surface.lost(released, {"f": {"needs a"}, "cluster.toml limits.window": {"may be 0"}}) == []
 

@@ -196,7 +196,7 @@ async def test_a_source_may_lack_the_commands_that_hosts_remove(store: redis.Red
 
 @pytest.mark.trio
 @pytest.mark.parametrize(("event", "code"), [("pexpireat session 1", 0), ("set kept other", 1), ("del kept", 1)])
-async def test_an_expiry_at_a_replica_of_redis_is_no_write(
+async def test_an_expiry_at_a_replica_of_redis_is_not_a_write(
     source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str, code: int
 ) -> None:
     source.config_set("repl-diskless-sync-delay", 0)
@@ -244,7 +244,7 @@ async def test_a_numbered_database_comes_through_tls_and_a_login(store: redis.Re
 
 @pytest.mark.trio
 @pytest.mark.parametrize("event", ["before the comparison", "after the comparison", "death"])
-async def test_a_source_that_changes_or_dies_is_no_success(
+async def test_an_import_fails_if_its_source_changes_or_dies(
     source: redis.Redis,
     store: redis.Redis,
     tmp_path: Path,

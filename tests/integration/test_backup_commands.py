@@ -272,7 +272,7 @@ def test_a_restore_prints_only_the_file_and_uses_nothing_of_a_killed_one(
     assert not Path("new/.restoring").exists()
 
 
-def test_a_directory_that_has_lost_writes_is_not_called_sound(command: Command) -> None:
+def test_a_directory_that_has_lost_writes_is_not_called_intact(command: Command) -> None:
     assert "a replica can start" in command("inspect old/CA --verify")
     with mock.patch("epaxos.cli.inspect.check_disk_history", side_effect=epaxos.StorageError("an older copy")):
         assert "a replica can start" not in command("inspect old/CA --verify", 1)

@@ -34,7 +34,7 @@ async def load(stream, count, prefix=b"page"):
 
 
 @pytest.mark.parametrize(("protocol", "loaders"), [("epaxos", 1), ("epaxos", 12), ("raft", 1)])
-async def test_a_load_goes_at_the_pace_of_the_links_beside_other_clients(
+async def test_a_load_goes_at_the_pace_of_the_links_alongside_other_clients(
     autojump_clock, cluster_text, protocol, loaders
 ):
     async with sites_of(cluster_text, protocol) as sites:

@@ -328,7 +328,7 @@ async def test_reads_have_a_coalesced_submission_of_their_own_and_other_commands
     assert len(set(crowd.streams)) == 6
 
 
-async def test_a_command_behind_a_coalesced_one_keeps_its_order(autojump_clock, site, monkeypatch):
+async def test_a_command_after_a_coalesced_command_keeps_its_order(autojump_clock, site, monkeypatch):
     crowd = Crowd(site, monkeypatch, 2)
     crowd.send("SET a 1", "APPEND k x")
     crowd.send("", "APPEND k yz")
@@ -360,7 +360,7 @@ async def test_a_coalesced_command_holds_back_no_earlier_reply(autojump_clock, s
 
 
 @pytest.mark.parametrize("ends_by", ["QUIT", "the end of input"])
-async def test_a_connection_ends_only_behind_its_coalesced_command(autojump_clock, site, monkeypatch, ends_by):
+async def test_a_connection_ends_only_after_its_coalesced_command(autojump_clock, site, monkeypatch, ends_by):
     crowd = Crowd(site, monkeypatch, 2)
     connection = crowd.connections[1]
     connection.transport = Mock()

@@ -414,7 +414,7 @@ async def test_one_field_of_a_status_decides_the_exit_codes(world: World) -> Non
 
 
 @in_a_world
-async def test_the_only_founder_keeps_its_state(world: World) -> None:
+async def test_the_only_initial_member_keeps_its_state(world: World) -> None:
     world.is_calm = True
     await world.found(1)
     await world.fill_log(host := world.hosts[0])

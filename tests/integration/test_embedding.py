@@ -187,7 +187,7 @@ def test_a_wrong_argument_is_named(site):
                 replica.log(**position)
 
 
-def test_bytes_that_are_no_calls_stop_no_replicated_object(site):
+def test_bytes_that_are_not_calls_do_not_stop_a_replicated_object(site):
     with epaxos.replicate(Lists, **site) as lists:
         replica = epaxos.replica_of(lists)
         for payload in (b"hello", b"", b"1", b"\x81\x80"):

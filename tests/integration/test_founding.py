@@ -17,7 +17,7 @@ pytestmark = pytest.mark.trio
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_a_wiped_sole_founder_joins_the_cluster_that_has_grown(
+async def test_a_wiped_sole_initial_member_joins_the_cluster_that_has_grown(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
     async with running(replace(make_config(1), protocol=protocol)) as cluster:
@@ -42,7 +42,7 @@ async def test_a_wiped_sole_founder_joins_the_cluster_that_has_grown(
         assert await put(cluster, "CA") == 2
 
 
-async def test_a_sole_founder_with_records_waits_for_no_caller(
+async def test_a_sole_initial_member_with_records_waits_for_no_caller(
     autojump_clock: MockClock, make_config: MakeConfig
 ) -> None:
     async with running(make_config(1)) as cluster:

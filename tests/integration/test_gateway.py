@@ -229,7 +229,7 @@ async def test_a_breach_of_the_protocol_is_answered_after_everything_before_it()
 
 
 @pytest.mark.parametrize("last", [request(b"QUIT"), b"*1\r\n:4\r\n"], ids=["quit", "breach"])
-async def test_nothing_is_kept_of_bytes_behind_the_last_command(last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_kept_of_bytes_after_the_last_command(last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     fed: list[bytes] = []
 
     class Spy(Parser):

@@ -64,7 +64,7 @@ async def test_a_subscriber_in_resp2_may_say_little_until_it_has_left_everything
         )
 
 
-async def test_a_message_comes_behind_the_reply_to_its_subscribe() -> None:
+async def test_a_message_comes_after_the_reply_to_its_subscribe() -> None:
     replica = FakeReplica(holding=True)
     async with connected(replica) as client, connected(replica) as publisher:
         await client.send_all(request(b"SUBSCRIBE", b"a") + request(b"SUBSCRIBE", b"b"))
@@ -90,7 +90,7 @@ async def test_a_message_waits_for_no_other_subscribe() -> None:
         await expect(client, told(b"subscribe", b"a", 1), told(b"message", b"a", b"m"))
 
 
-async def test_no_older_reply_comes_behind_a_message() -> None:
+async def test_no_older_reply_comes_after_a_message() -> None:
     replica = FakeReplica(holding=True)
     async with connected(replica) as client, connected(replica) as publisher:
         await greeted(client)

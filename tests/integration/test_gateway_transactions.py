@@ -300,7 +300,7 @@ async def test_hello_takes_the_password() -> None:
         await expect(client, "client getname", replies=b"$2\r\nme\r\n")
 
 
-async def test_the_dialect_changes_behind_hello_in_one_pipeline() -> None:
+async def test_the_dialect_changes_after_hello_in_one_pipeline() -> None:
     async with connected(FakeReplica()) as client:
         await client.send_all(words("hset h f v; sadd s a; hgetall h; hello 3; hgetall h; smembers s; spop s 1; get x"))
         await settled()

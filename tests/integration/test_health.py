@@ -237,7 +237,7 @@ async def test_a_voter_that_is_behind_is_waited_for(
     assert await show(config, Console(True), at=None, within_s=0) == exit_code
 
 
-async def test_the_reads_that_an_early_release_counts_are_no_lag_of_others(
+async def test_the_reads_that_an_early_release_counts_are_not_taken_for_a_lag_of_others(
     autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(config := led_by_ca(make_config(3), "raft")) as cluster:
@@ -253,7 +253,7 @@ async def test_the_reads_that_an_early_release_counts_are_no_lag_of_others(
     assert await show_without(config, Console(True), ["IR"], within_s=0) == 0
 
 
-async def test_voters_of_the_first_release_count_beside_a_later_one(
+async def test_voters_of_the_first_release_count_alongside_a_later_release(
     autojump_clock: MockClock, make_config: MakeConfig
 ) -> None:
     async with running(make_config(3)) as cluster:

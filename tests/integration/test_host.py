@@ -25,7 +25,7 @@ from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S, ClusterText
 
 
-def test_a_loop_and_the_tasks_of_trio_go_on_beside_each_other():
+def test_a_loop_and_the_tasks_of_trio_run_alongside_each_other():
     turns = []
 
     async def main():

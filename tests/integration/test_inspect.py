@@ -65,7 +65,7 @@ def files(path: Path) -> dict[Path, bytes]:
     return {each: each.read_bytes() for each in path.rglob("*") if each.is_file()}
 
 
-def test_a_sound_directory_is_described_and_left_as_it_is(written: Path, capsys: Capture) -> None:
+def test_an_intact_directory_is_described_and_left_as_it_is(written: Path, capsys: Capture) -> None:
     before = files(written)
     code, found = inspected(capsys, written, "--verify")
     assert (code, found["damage"], found["verified"]) == (0, [], True)
@@ -161,7 +161,7 @@ def test_a_record_of_a_later_version_is_found_when_asked_for(written: Path, caps
     assert "has version 9, and this release reads 1: a newer release has written it" in damage
 
 
-def test_whatever_is_no_data_directory_is_refused(tmp_path: Path, capsys: Capture) -> None:
+def test_inspect_refuses_a_path_that_is_not_a_data_directory(tmp_path: Path, capsys: Capture) -> None:
     assert cli.run(["inspect", str(tmp_path)]) == 1
     assert "not a data directory" in capsys.readouterr().err
     assert cli.run(["inspect", str(tmp_path / "nowhere")]) == 2

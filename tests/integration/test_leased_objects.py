@@ -66,7 +66,7 @@ async def test_time_never_goes_back_for_a_reader(autojump_clock, make_config, mo
 
 
 @pytest.mark.parametrize("other", ["unleased", "dirty", "timed"])
-async def test_concurrent_reads_stay_local_beside_others(autojump_clock, make_config, other):
+async def test_concurrent_reads_stay_local_alongside_others(autojump_clock, make_config, other):
     async with leased(make_config(3)) as (_, (ca, va, _)), trio.open_nursery() as nursery:
         if other == "dirty":
             await va.set("x", 0)

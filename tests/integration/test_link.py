@@ -667,7 +667,7 @@ async def test_a_stream_that_ends_inside_a_frame_is_named(autojump_clock: MockCl
     ],
     ids=["message", "pong", "oversize"],
 )
-async def test_an_answer_that_is_no_pong_ends_the_link(
+async def test_an_answer_that_is_not_a_pong_ends_the_link(
     autojump_clock: MockClock, network: LinkNetwork, nursery: trio.Nursery, data: bytes, why: str
 ) -> None:
     async def answer(stream: trio.abc.Stream) -> None:

@@ -45,7 +45,7 @@ async def test_an_address_that_is_busy_for_a_moment_is_waited_for(taken: socket.
     await listener.aclose()
 
 
-async def test_an_address_that_stays_busy_is_no_wrong_configuration(
+async def test_an_address_that_stays_busy_is_not_a_configuration_error(
     taken: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp, "WAIT_S", 0.2)

@@ -181,7 +181,7 @@ def health(cluster: Cluster) -> Health:
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_a_holder_returns_beside_a_hung_disk_and_is_unhealthy_until_then(
+async def test_a_holder_returns_despite_a_hung_disk_and_is_unhealthy_until_then(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
     async with running(replace(make_config(3), protocol=protocol)) as cluster:

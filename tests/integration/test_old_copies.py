@@ -124,7 +124,7 @@ async def test_how_far_a_peer_was_is_known_after_a_restart(autojump_clock: MockC
     assert not image.disk_history.holds(met, met.reached - 1)
 
 
-async def test_a_copy_that_runs_beside_the_original_stops_one_of_them(
+async def test_a_copy_that_runs_alongside_the_original_stops_one_of_them(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     copy = cluster.disks["CA"].image()
@@ -140,7 +140,9 @@ async def test_a_copy_that_runs_beside_the_original_stops_one_of_them(
     assert all(machine.commands == [b"original"] for machine in cluster.machines.values())
 
 
-async def test_restarts_of_all_kinds_are_no_old_copies(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_restarts_of_all_kinds_are_not_mistaken_for_old_copies(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
     for number in range(12):
         names = cluster.config.names
         for name in (names[number % 3], *names[: number % 4]):

@@ -43,7 +43,7 @@ def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.usefixtures("either_release")
-async def test_a_voter_that_fetches_is_no_part_of_the_next_quorum(
+async def test_a_voter_that_fetches_is_not_part_of_the_next_quorum(
     autojump_clock: MockClock, cluster_text: ClusterText
 ) -> None:
     async with running(small(cluster_text(3))) as cluster:
@@ -79,7 +79,7 @@ async def test_a_wrong_clock_gets_no_say_and_its_voter_can_be_replaced(
     assert named(cluster, "VA") == "CA VA JP"
 
 
-async def test_a_voter_with_a_full_disk_is_no_part_of_the_next_quorum(
+async def test_a_voter_with_a_full_disk_is_not_part_of_the_next_quorum(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     cluster.disks["VA"].free_bytes = 1_000_000

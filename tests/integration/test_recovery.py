@@ -98,7 +98,7 @@ def recovered(cluster: ByHand, names: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("names", ["A", "B", "AB", "AC", "BC"])
-def test_a_write_whose_decision_no_disk_holds_is_recovered_and_reserved_slots_are_no_losses(names: str) -> None:
+def test_a_write_whose_decision_no_disk_holds_is_recovered_and_reserved_slots_are_not_losses(names: str) -> None:
     cluster = ByHand(3)
     cluster.turn(0, Rtt(peer=1, rtt_us=200))
     waiter = cluster.submit(0, set_("k", "v"))
@@ -296,7 +296,7 @@ def test_the_order_of_the_arguments_changes_nothing(directories: Directories) ->
     assert first == second and first["complete"]
 
 
-def test_a_founder_that_has_met_no_peer_counts_for_no_quorum(directories: Directories) -> None:
+def test_an_initial_member_that_has_met_no_peer_counts_for_no_quorum(directories: Directories) -> None:
     assert fields(directories.recover("B", "C"), "outdated complete") == [["C"], False]
 
 
@@ -339,7 +339,7 @@ def test_a_backup_needs_the_highest_version_of_its_survivors(tmp_path: Path) -> 
     assert directories.recover("A", "B", "C")["cluster_version"] == NEWEST_VERSION
 
 
-def test_a_cluster_that_was_founded_again_is_another_one(directories: Directories) -> None:
+def test_a_cluster_that_was_bootstrapped_again_is_another_cluster(directories: Directories) -> None:
     directories.make("A2", "C2")
     directories.link("A2", "C2")
     directories.make("C3", members="C")
@@ -350,7 +350,7 @@ def test_a_cluster_that_was_founded_again_is_another_one(directories: Directorie
             directories.recover(*places)
 
 
-def test_linked_founders_belong_together_whichever_disk_of_a_third_they_met(directories: Directories) -> None:
+def test_linked_initial_members_belong_together_whichever_disk_of_a_third_they_met(directories: Directories) -> None:
     directories.make("C2")
     directories.link("A", "C")
     directories.link("B", "C2")

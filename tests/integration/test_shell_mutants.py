@@ -118,8 +118,13 @@ MUTANTS = {
         "while len(self.voters) < 2:",
     ),
     "commits-need-a-majority": ("recovery flexible", "backup.recover", "smallest = min(", "smallest = max("),
-    "forks-are-merged": ("recovery founded_again", "backup.survivors", "!= disk for member", "is None for member"),
-    "strangers-are-merged": ("recovery founded_again", "backup.survivors", "return is_informed and", "return 0 and"),
+    "forks-are-merged": ("recovery bootstrapped_again", "backup.survivors", "!= disk for member", "is None for member"),
+    "strangers-are-merged": (
+        "recovery bootstrapped_again",
+        "backup.survivors",
+        "return is_informed and",
+        "return 0 and",
+    ),
     "an-empty-initial_member-votes": (
         "recovery met_no_peer",
         "backup.survivors",

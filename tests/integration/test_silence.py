@@ -72,7 +72,7 @@ async def test_a_watcher_fails_over(autojump_clock: MockClock, world: World, fau
         assert await anext(changes) == (b"k", "set")
 
 
-async def test_a_large_value_on_a_slow_client_link_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+async def test_a_large_value_on_a_slow_client_link_is_not_a_failure(autojump_clock: MockClock, world: World) -> None:
     for wire in world.wires["CA"]:
         wire.bytes_per_s = 15_000
     async with world.client(retry_ms=0) as kv:
@@ -80,7 +80,7 @@ async def test_a_large_value_on_a_slow_client_link_is_no_failure(autojump_clock:
         assert await kv.get("k") == bytes(400_000)
 
 
-async def test_a_large_value_on_slow_peer_links_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+async def test_a_large_value_on_slow_peer_links_is_not_a_failure(autojump_clock: MockClock, world: World) -> None:
     for other in ("VA", "IR"):
         wire = world.cluster.network.wire("CA", other)
         wire.bytes_per_s, wire.window_bytes = 200_000, 32_000
@@ -88,7 +88,7 @@ async def test_a_large_value_on_slow_peer_links_is_no_failure(autojump_clock: Mo
         assert await kv.set("k", bytes(900_000))
 
 
-async def test_a_slow_cluster_is_no_failure(autojump_clock: MockClock, world: World) -> None:
+async def test_a_slow_cluster_is_not_a_failure(autojump_clock: MockClock, world: World) -> None:
     for disk in world.cluster.disks.values():
         disk.sync_us = 700_000
     async with world.client(retry_ms=0) as kv:

@@ -83,7 +83,7 @@ async def test_writes_of_a_hot_key_succeed_although_all_disks_turn_slow(
         assert await put(cluster, "CA") == 3 * 5 * (1 + 3) + 1
 
 
-async def test_one_stall_is_no_lag(autojump_clock: MockClock, make_config: MakeConfig) -> None:
+async def test_one_stall_does_not_count_as_lag(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(3)) as cluster:
         await write(cluster, ["VA"], 1)
         cluster.disks["CA"].stick()

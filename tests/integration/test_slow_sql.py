@@ -169,7 +169,7 @@ async def test_a_replica_that_lacks_a_table_lets_no_runaway_in(autojump_clock, m
 
 
 @pytest.mark.parametrize("has_leases", [False, True])
-async def test_slow_queries_beside_writes_are_linearizable(autojump_clock, make_config, monkeypatch, has_leases):
+async def test_slow_queries_during_writes_are_linearizable(autojump_clock, make_config, monkeypatch, has_leases):
     """The thread is a pause in virtual time, before or after the query."""
 
     async def in_a_thread(function, *arguments):
@@ -228,7 +228,7 @@ async def test_a_query_that_times_out_names_slow_ones_or_the_majority(
                 await db.query(COUNT)
 
 
-async def test_the_wal_has_a_bound_beside_queries_that_never_pause(alone, tmp_path, monkeypatch):
+async def test_the_wal_has_a_bound_during_queries_that_never_pause(alone, tmp_path, monkeypatch):
     def amid_writes(self, command):
         """Commit three writes while this connection reads, and none between two queries."""
         self._db.executescript("BEGIN; SELECT count(*) FROM t")

@@ -310,7 +310,7 @@ def test_a_write_that_runs_long_is_logged_with_its_id(file, caplog):
         assert f"the write {next(entries).id.rpartition('.')[0]} has run" in logged
 
 
-def test_a_cluster_is_founded_on_a_file_and_exported_to_one(tmp_path, cluster_text):
+def test_a_cluster_is_bootstrapped_on_a_file_and_exported_to_a_file(tmp_path, cluster_text):
     (file := tmp_path / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)))
     with closing(sqlite3.connect(tmp_path / "old.db")) as old:
         old.executescript(

@@ -60,7 +60,7 @@ async def test_a_wait_ends_when_the_write_has_executed_and_not_when_that_is_on_d
 
 
 @pytest.mark.trio
-async def test_a_wait_does_not_see_what_an_answered_write_has_ended(autojump_clock, sites):
+async def test_until_ignores_a_row_deleted_by_an_acknowledged_write(autojump_clock, sites):
     cluster, ca, ir = sites
     await ca.execute("INSERT INTO job DEFAULT VALUES")
     await epaxos.until(ir.query, FREE)

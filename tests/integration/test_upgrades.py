@@ -127,7 +127,7 @@ async def test_a_majority_of_a_new_cluster_has_the_newest_version(
     assert "upgrade IR" in cluster.events("VA", "peer_refused")[0]["text"]
 
 
-async def test_a_late_founder_does_not_leave_out_one_that_its_peer_has_met(
+async def test_a_late_initial_member_does_not_leave_out_a_member_that_its_peer_has_met(
     autojump_clock: MockClock, cluster: Cluster, releases: Releases
 ) -> None:
     await releases.start("CA", newest=1)

@@ -91,7 +91,7 @@ def test_a_site_that_is_not_there_cannot_lead() -> None:
     assert done.exit_code != 0 and "XX" in str(done.exception)
 
 
-def test_keys_by_zipf_are_a_cell_beside_the_shares_of_one_hot_key() -> None:
+def test_keys_by_zipf_are_a_cell_in_addition_to_the_shares_of_one_hot_key() -> None:
     words = ["--backend", "virtual", "--conflicts", "none", "--leaders", "none", "--seconds", "3"]
     done = CliRunner().invoke(bench, ["compare", *words, "--zipf", "0.99", "--zipf-keys", "20", "--json"])
     (cell,) = json.loads(done.stdout)["cells"]

@@ -40,7 +40,7 @@ def wait_us(voters: int, link: tuple[int, int], both_ways: bool, step_us: int, w
 
 
 @pytest.mark.parametrize("voters", [3, 5])
-def test_writes_of_a_third_site_do_not_delay_a_write_behind_a_cut_link(voters: int) -> None:
+def test_writes_of_a_third_site_do_not_delay_a_write_that_a_cut_link_holds_up(voters: int) -> None:
     pairs = Pairs(link=permutations((0, 1, voters - 1), 2), both_ways=(False, True), step_us=(5_000, 15_000))
     for case in pairs.cases(seed=voters):
         third = min(set(range(voters)) - set(case["link"]))

@@ -41,7 +41,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("protocol", "n"), [("epaxos", 3), ("epaxos", 5), ("raft", 5)])
-def test_a_tape_played_by_hand_is_the_same_run(protocol: str, n: int) -> None:
+def test_an_event_trace_replayed_by_hand_is_the_same_run(protocol: str, n: int) -> None:
     """Message by message; what a replica sends depends on all that it has taken, and when."""
     told = 0
     for seed in range(4):

@@ -117,7 +117,7 @@ def test_a_start_reads_no_damaged_result_of_the_compacted_log() -> None:
     assert result.violations == () and {faults.DAMAGE, faults.DATABASE} <= {*result.faults}
 
 
-def test_no_excuse_hides_the_stall_that_a_borrowed_decision_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_tolerated_outcome_hides_the_stall_that_a_borrowed_decision_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     odds = {"damage": 1, "damaged_key": 0.1, "decay": 0.3, "freeze": 0.5, "again": 0.3, "members": 0.2, "protocol": 0.1}
     inject = Damage.inject
     monkeypatch.setattr(faults, "_APART", faults._APART | odds)
@@ -127,7 +127,7 @@ def test_no_excuse_hides_the_stall_that_a_borrowed_decision_ends(monkeypatch: py
     assert "is not served while a majority runs" in run_seed(900_023, n=3).violations[0]
 
 
-def test_a_late_repair_gets_more_time_only_behind_a_pin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_late_repair_gets_more_time_only_if_a_pin_holds_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
     damaging = (seed for seed in count(1) if faults.DAMAGE in draw(Forks(seed), 3).kinds)
     seed = next(seed for seed in damaging if run_seed(seed, n=3).notes.get("data_repaired"))
     monkeypatch.setattr(Repair, "_end", Mock())
@@ -142,7 +142,7 @@ def test_a_counter_of_commands_in_flight_that_leaks_fails_the_run(monkeypatch: p
     assert "counts growing" in run_seed(1, n=3).violations[0]
 
 
-def test_damage_often_strikes_again() -> None:
+def test_damage_often_hits_the_same_record_again() -> None:
     damaged = [kinds for seed in range(400) if faults.DAMAGE in (kinds := draw(Forks(seed), 3).kinds)]
     assert sum(faults.AGAIN in kinds for kinds in damaged) > len(damaged) / 3
 

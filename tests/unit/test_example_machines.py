@@ -42,7 +42,7 @@ def settings(rng: Random) -> Made:
     ],
 )
 @pytest.mark.thorough
-def test_the_machine_is_sound(
+def test_the_example_machine_passes_the_machine_check(
     module: str, name: str, commands: Callable[[Random], Made], repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(str(repository / "examples"))

@@ -162,7 +162,7 @@ def test_a_batch_is_read_in_place(version: Any, run: bytes) -> None:
 
 
 @both
-def test_a_barrier_is_sound_alone_and_conflicts_with_everything(version: Any) -> None:
+def test_a_barrier_is_valid_alone_and_conflicts_with_everything(version: Any) -> None:
     run = packing.pack_barrier()
     assert version.check_packed(run) == 1
     assert Batch.of(NAME, run).is_barrier
@@ -199,7 +199,7 @@ BAD_RUNS = [
 
 @both
 @pytest.mark.parametrize(("run", "words"), BAD_RUNS, ids=[words for _, words in BAD_RUNS])
-def test_what_is_unsound_is_named(version: Any, run: bytes, words: str) -> None:
+def test_the_error_for_a_malformed_packed_buffer_names_the_flaw(version: Any, run: bytes, words: str) -> None:
     for call, data in (
         (version.check_packed, run),
         (version.unpack_commands, run),
@@ -257,7 +257,7 @@ def test_bytes_of_any_origin_get_one_verdict(version: Any, run: bytes) -> None:
 
 @both
 @given(run=hostile())
-def test_what_is_found_sound_has_one_packed_form(version: Any, run: bytes) -> None:
+def test_a_valid_packed_buffer_has_only_one_encoding(version: Any, run: bytes) -> None:
     if isinstance(outcome(version.check_packed, run), int):
         assert version.check_packed(
             version.pack_commands(SECRET, version.unpack_commands(run))

@@ -39,7 +39,7 @@ def test_only_one_module_depends_on_the_system():
     assert "epaxos.runtime.system" in imports()["epaxos.net.loop"]
 
 
-def test_a_bell_is_readable_from_its_ring_until_it_is_cleared():
+def test_a_wakeup_descriptor_is_readable_from_wake_until_clear():
     wakeup = system.WakeupFd()
     for _ in range(2):
         assert not system.wait_ready(wakeup.fd, within_s=0)

@@ -245,7 +245,7 @@ def test_every_pipelined_command_that_fails_is_counted_once(delay_s: float, repl
     assert getattr(tally, outcome) == tally.settled == 200
 
 
-def test_the_commands_behind_a_lost_pipeline_are_not_sent() -> None:
+def test_the_commands_after_a_lost_pipeline_are_not_sent() -> None:
     given = shape(rate_per_s=200)
     tally, server = measure(given, lambda now_s: (max(now_s, BEGINS_S + 0.5), None), is_pipelined=True)
     assert 0 < len(server.seen) - 1 <= tally.unknown < 200 == tally.unknown + tally.unsent

@@ -20,7 +20,7 @@ def test_the_share_is_that_of_the_time_between_two_moments(tmp_path: Path, monke
     assert busy_share(before, processors.spent()) == 40 / 50
 
 
-def test_a_kernel_that_does_not_tell_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kernel_that_does_not_tell_is_not_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processors, "_STAT", tmp_path / "absent")
     assert processors.spent() is None
     assert busy_share(None, Spent(1, 2)) is None and busy_share(Spent(1, 2), Spent(1, 2)) is None

@@ -64,7 +64,7 @@ def test_each_table_that_is_left_out_is_named(tmp_path: Path) -> None:
     assert [line.partition(" is left out")[0] for line in warnings.splitlines()] == ["the learner JP", "VA", "SG"]
 
 
-def test_a_learner_beside_the_most_voters_is_left_out(tmp_path: Path) -> None:
+def test_a_learner_is_left_out_of_a_file_that_has_the_most_voters_allowed(tmp_path: Path) -> None:
     config, warnings = printed(tmp_path, *(row(f"R{at}") for at in range(MAX_REPLICAS)), row("CA", "learner"))
     assert config.n == MAX_REPLICAS + 1 and "the learner CA is left out" in warnings
 

@@ -317,7 +317,7 @@ def test_a_read_replica_takes_no_lane_wherever_it_is_listed() -> None:
     assert config.only("SG").replicas == (config.replica("SG"),)
 
 
-def test_a_read_replica_neither_founds_nor_leads() -> None:
+def test_a_read_replica_neither_bootstraps_nor_leads() -> None:
     assert "1 to 13 replicas beside its read replicas" in refusal(f'cluster = "shop"\n{READER}')
     assert "a read replica never leads" in refusal(FILE + READER, "leader.preferred=SG")
     assert "true or false" in refusal(FILE + READER, "replica.SG.read_replica=1")

@@ -62,7 +62,7 @@ def test_a_change_is_named_until_it_is_undone(difference, name: str, text: str, 
     assert difference() == ""
 
 
-def test_the_same_logins_in_other_words_are_no_difference(difference) -> None:
+def test_the_same_logins_in_other_words_are_not_a_difference(difference) -> None:
     Path("password").write_text("one\n")
     text = TEXT.replace('{ file = "shop" }', '"three"').replace('"a", "b"', '"b", "a"')
     Path("cluster.toml").write_text(text + "[limits]\nwindow = 7")

@@ -248,7 +248,7 @@ def test_the_kit_finds_a_flawed_method(method, text):
 
 
 @pytest.mark.slow
-def test_the_kit_passes_a_sound_class():
+def test_the_kit_passes_a_correct_class():
     report = check_replicated(Box, lambda box, rng: box.put(rng.choice("abc"), ITEM), count=20)
     assert report.pairs > 0 and report.hash_seeds == 2
 

@@ -179,7 +179,7 @@ def test_a_value_that_grows_has_a_bound(machine: Machine) -> None:
 
 
 @both
-def test_an_unsound_batch_changes_nothing(machine: Machine) -> None:
+def test_a_malformed_batch_changes_nothing(machine: Machine) -> None:
     kv = machine()
     intact = batch(command("set a 1"), command("set b 2"))
     bent = bytearray(intact.data)

@@ -257,7 +257,7 @@ def test_a_read_of_an_ended_key_has_no_answer_and_no_effect(machine: Machine, te
 
 
 @both
-def test_a_read_beside_a_write_of_its_key_is_answered(machine: Machine) -> None:
+def test_a_read_in_a_batch_with_a_write_of_its_key_is_answered(machine: Machine) -> None:
     kv = machine()
     ask(kv, T, "set k v", "pexpire k 100")
     assert ask(kv, T + 101, "get k", "set k w", "get k") == [b"$-1\r\n", b"+OK\r\n", b"$1\r\nw\r\n"]
@@ -392,6 +392,6 @@ def test_a_saved_state_has_the_ends(machine: Machine) -> None:
 @pytest.mark.parametrize(
     "records", [[(b"a", 0, b"1"), (b"a", 5, b"short")], [(b"a", 5, bytes(8))], [(b"a", 0, b"1"), (b"b", 5, bytes(8))]]
 )
-def test_an_unsound_end_is_refused(machine: Machine, records: list[tuple[bytes, int, bytes]]) -> None:
+def test_a_malformed_expiry_time_is_refused(machine: Machine, records: list[tuple[bytes, int, bytes]]) -> None:
     with pytest.raises(StorageError, match="the saved state"):
         machine().load(save_records(records))

@@ -111,7 +111,7 @@ def test_a_state_that_was_saved_before_there_were_sorted_sets_loads(machine: Mac
         ((b"k", 0x83, pack_args([b"a"])), "ends in the middle"),
     ],
 )
-def test_an_unsound_state_is_refused(machine: Machine, record: tuple[bytes, int, bytes], message: str) -> None:
+def test_a_malformed_state_is_refused(machine: Machine, record: tuple[bytes, int, bytes], message: str) -> None:
     kv = machine()
     with pytest.raises(StorageError, match=message):
         kv.load(save_records([record]))

@@ -124,7 +124,7 @@ def test_empty_commands_are_passed_over(parse: Parse, nothing: bytes) -> None:
 
 
 @both
-def test_as_in_redis_the_bytes_behind_a_word_are_not_looked_at(parse: Parse) -> None:
+def test_as_in_redis_the_bytes_after_a_word_are_not_looked_at(parse: Parse) -> None:
     assert parse(b"*1\rX$4\rYPINGzz*1\r\n$4\r\nPINGxx", SECRET, LIMITS) == (28, [Local([b"PING"]), Local([b"PING"])])
 
 
@@ -469,7 +469,7 @@ def test_what_follows_a_change_of_dialect_is_left_for_the_next_call(version: typ
 @both
 @given(buffer=BUFFERS)
 @settings(max_examples=200, deadline=None)
-def test_runs_are_sound_and_within_their_bounds(parse: Parse, buffer: bytes) -> None:
+def test_runs_are_valid_and_within_their_bounds(parse: Parse, buffer: bytes) -> None:
     consumed, items = parse(buffer, SECRET, TIGHT)
     assert 0 <= consumed <= len(buffer)
     for item in items:

@@ -97,7 +97,7 @@ def test_a_state_from_before_streams_is_loaded(machine: Machine) -> None:
     assert b"".join(kv.save()) == BEFORE_STREAMS
 
 
-def test_an_unsound_stream_is_refused() -> None:
+def test_a_malformed_stream_is_refused() -> None:
     stream = Stream()
     stream.add(1 << 64, b"*2\r\n$1\r\na\r\n$1\r\n1\r\n")
     stream.new_group(b"g", 0, None).see(b"al", 5)
@@ -110,7 +110,7 @@ def test_an_unsound_stream_is_refused() -> None:
 
 @both
 @pytest.mark.thorough
-def test_a_change_behind_a_snapshot_copies_a_part_of_the_stream(machine: Machine) -> None:
+def test_a_change_after_a_snapshot_copies_a_part_of_the_stream(machine: Machine) -> None:
     kv = machine()
     for first in range(1, 50_001, 1000):
         ask(kv, 1, *(f"xadd s {number} a 1" for number in range(first, first + 1000)))

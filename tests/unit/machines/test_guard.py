@@ -135,7 +135,7 @@ elsewhere = None
 
 
 @pytest.mark.parametrize("place", ["global", "closure", "module"])
-def test_a_connection_that_is_no_attribute_is_guarded_or_missed_aloud(place, monkeypatch):
+def test_a_connection_that_is_not_an_attribute_is_guarded_or_missed_aloud(place, monkeypatch):
     with closing(sqlite3.connect(":memory:")) as db:
 
         class Hiding(Careless):

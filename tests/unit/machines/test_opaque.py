@@ -136,7 +136,7 @@ def test_an_exception_of_the_machine_comes_out_as_machine_error() -> None:
 
 
 @pytest.mark.parametrize("spans", [[], [3]])
-def test_a_failure_names_its_own_command_also_behind_a_skipped_read(spans: list[int]) -> None:
+def test_a_failure_names_its_own_command_also_after_a_skipped_read(spans: list[int]) -> None:
     """The operator is told to skip that position, so a wrong one would cost a valid write."""
 
     class Described(Journal, DescribedMachine):

@@ -202,7 +202,7 @@ def test_a_file_that_was_cut_short_is_told_of_by_inspect(stopped: Path, capsys: 
     assert "data.mdb was cut short: it has" in done.stderr
 
 
-def test_a_sound_file_may_be_shorter_than_its_pages_and_a_cut_one_never_kills(tmp_path: Path) -> None:
+def test_an_intact_file_may_be_shorter_than_its_pages_and_a_cut_file_never_kills(tmp_path: Path) -> None:
     short = refused = 0
     for number in range(60):
         path = tmp_path / str(number)

@@ -208,7 +208,7 @@ def test_a_load_that_appends_an_element_twice_is_refused() -> None:
         find_anomaly([t("A", 1, 2, "x+1"), t("B", 3, 4, "x+1")])
 
 
-def test_a_chain_of_thousands_is_no_recursion() -> None:
+def test_a_chain_of_thousands_needs_no_recursion() -> None:
     lists: dict[bytes, tuple[bytes, ...]] = defaultdict(tuple)
     history = []
     for i in range(3000):

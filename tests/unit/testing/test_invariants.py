@@ -372,7 +372,7 @@ def test_says_no(invariant: str, wrong: Callable[[Run], None]) -> None:
     assert raised.value.invariant == invariant
 
 
-def test_a_sound_run_passes_all() -> None:
+def test_a_correct_run_passes_all_invariants() -> None:
     run = Run()
     run.record.window = 1
     first, unknown, third = (

@@ -215,7 +215,7 @@ def test_nothing_happened() -> None:
     assert check([], None, step) is Verdict.LINEARIZABLE
 
 
-def test_replies_stand_one_behind_the_other() -> None:
+def test_replies_stand_one_after_the_other() -> None:
     replies = [b"+OK\r\n", bulk(b"a\r\nb"), bulk(None), b":-3\r\n", b"*2\r\n" + bulk(b"x") + bulk(None), b"-ERR no\r\n"]
     assert MODEL.split(b"".join(replies), len(replies)) == replies
     for data, count in ((b"+OK\r\n", 2), (b"+OK\r\n+OK\r\n", 1), (b"?\r\n", 1), (b"+OK", 1)):
