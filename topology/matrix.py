@@ -78,7 +78,7 @@ class Matrix:
 
 
 def position(site: str, sites: Sequence[str], owner: str) -> int:
-    """Return the position of a site. Raises ConfigError, which names the nearest one that `owner` has."""
+    """Return the position of a site. Raises ConfigError, which suggests the most similarly spelled site."""
     if site not in sites:
         raise ConfigError(f"{owner} has no site {site!r}{nearest(site, sites)}; it has {', '.join(sites)}")
     return sites.index(site)

@@ -29,7 +29,7 @@ WINDOW: Final = 250
 """The commands that each client has in flight."""
 SLICE_S: Final = 2.0
 SHOWN: Final = 12
-"""The rows of the table. The result has all."""
+"""Roughly how many samples the printed table shows. The JSON result keeps every sample."""
 
 
 @dataclass(frozen=True, kw_only=True)

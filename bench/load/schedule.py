@@ -42,7 +42,7 @@ class Shape:
     1/k to this power. With None each client has keys of its own."""
     zipf_keys: int = 10_000
     key_space: int = 1 << 40
-    """The number of own keys of each client. With few of them a client conflicts with itself."""
+    """The number of private keys of each client. With few of them a client conflicts with itself."""
     read_share: float = 0.0
     """The share of the site's commands that only read, to the nearest command."""
     read_first: bool = False

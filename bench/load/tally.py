@@ -69,7 +69,7 @@ class Tally:
     `hot_us`), rejected, unknown, other, unsent."""
 
     cold_us: array[int] = field(default_factory=_samples)
-    """The latencies of commands on own keys, from the intended send time to the reply."""
+    """The latencies of commands on private keys, from the intended send time to the reply."""
     hot_us: array[int] = field(default_factory=_samples)
     """The latencies of commands on the hot key."""
     cold_due_us: array[int] = field(default_factory=_samples)

@@ -21,7 +21,7 @@ from epaxos.sessions.stamps import pack_open
 
 
 class OwnCommands:
-    """Counts the samples in which own commands have waited in vain. It is the `Waiter` of its probes."""
+    """Counts the samples in which this replica's commands have waited in vain. It is the `Waiter` of its probes."""
 
     def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
         self.undecided_s = 0
@@ -35,7 +35,7 @@ class OwnCommands:
 
     @property
     def stall_s(self) -> int:
-        """For how long own commands have not completed, or 0 if that is less than the timeout."""
+        """For how long this replica's commands have not completed, or 0 if that is less than the timeout."""
         seconds = max(self.undecided_s, self.unanswered_s)
         return seconds if seconds > self._timeout_s else 0
 

@@ -52,7 +52,7 @@ class _Incarnation:
     unsynced: list[tuple[int, Step]] = field(default_factory=list)
     """The steps that a crash takes if it loses the save with the given mark."""
     votes: dict[tuple[InstanceId, Ballot], int] = field(default_factory=dict)
-    """The mark of each own vote."""
+    """The mark of each vote of this replica."""
     saves: dict[InstanceId, list[tuple[int, bytes]]] = field(default_factory=dict)
     """The mark and the record of each save of an instance."""
     urgent: int = 0

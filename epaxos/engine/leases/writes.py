@@ -68,7 +68,7 @@ class WaitingWrites:
     """The decided writes that wait at this voter, and the `Seen` of writes that are not decided here yet."""
 
     def __init__(self, lease_us: int, exempt: int, ids_max: int) -> None:
-        """`ids_max` bounds the ids for which an early `Seen` is kept. A reminder asks again for the others."""
+        """`ids_max` bounds the ids for which an early `Seen` is kept. Beyond it, `remind` requests that again."""
         self.exempt = exempt
         """The voters that no write waits for: this one, and the revoked leaseholders."""
         self.remind_us = NEVER

@@ -111,8 +111,8 @@ class Schedule(Sleeper):
             return False
         interval = self._interval_bytes()
         due_bytes = since_bytes + interval
-        # An own proposal that has not executed was lost, or is under way. It is repeated after a whole interval, and
-        # this replica has already waited for its turn.
+        # A proposal of this replica that has not executed was lost, or is under way. It is repeated after a whole
+        # interval, and this replica has already waited for its turn.
         if not self._proposed_bytes:
             due_bytes += self._rank * interval // RANKS
         # A replica that lags is about to execute a peer's checkpoint. Its own would be a needless second one.

@@ -61,8 +61,8 @@ class Freshness:
     def on_highest_slots(self, peer: ReplicaId, message: HighestSlots) -> None:
         """Answer with the highest slots known here, decided or not, once their records are on disk.
 
-        Until then the PreAccept of an own slot may not have left, so the asker could not learn that slot. It would wait
-        as long as this disk hangs, although a majority without this replica can answer.
+        Until then the PreAccept of a slot of this replica may not have left, so the asker could not learn that slot. It
+        would wait as long as this disk hangs, although a majority without this replica can answer.
         """
         slots = tuple(self.state.highest)
         answer = HighestSlotsOK(epoch=EPOCH, incarnation=message.incarnation, number=message.number, slots=slots)

@@ -47,7 +47,7 @@ def required_acceptors(n: int, lane: ReplicaId, oq: int) -> tuple[ReplicaId, ...
 
 
 def have_required_agreed(state: State, instance: Instance, leading: Leading) -> bool:
-    """True if the fast decision of an own instance may be revealed before its record is durable (F2).
+    """True if the fast decision of this replica's instance may be revealed before its record is durable (F2).
 
     A sole replica always syncs its decisions. Its state then has every acknowledged write as soon as it starts.
     """

@@ -60,11 +60,11 @@ class Forwarding:
         self.forwarded = 0
         """The number of Forward messages sent, repetitions included."""
         self._running: set[int] = set()
-        """The indices of own batches that are decided and have not executed."""
+        """The indices of this replica's batches that are decided and have not executed."""
         self._renewed = 0
         """The last term in which batches of earlier terms were sent again."""
         self._latest = 0, 0
-        """The monotonic times at which the last decided own batch was first sent, and was decided."""
+        """The monotonic times at which this replica's last decided batch was first sent, and was decided."""
 
     def start(self) -> None:
         """Grant the whole window. No client waits for the batches of earlier incarnations."""
@@ -191,7 +191,7 @@ class Forwarding:
         self.state.note("commit", index=index, batch=batch)
 
     def executed(self, ids: tuple[InstanceId, ...]) -> None:
-        """Return the credit of own batches that have executed here. Until then they take memory, even if decided."""
+        """Return the credit of this replica's executed batches. Until then even decided ones take memory."""
         own = self._running.intersection(id_.slot for id_ in ids)
         self._running -= own
         if own:

@@ -38,7 +38,7 @@ SCHEDULED: Final[tuple[Mutant, ...]] = (
     ),
     _hot(
         "held-and-unordered",
-        "initDep lacks an own batch that is held (L1)",
+        "initDep lacks a batch of the same replica that is held (L1)",
         ("coordinator", "        state.unregistered.register(id_, batch)\n", ""),
     ),
     _hot(

@@ -52,7 +52,7 @@ class Mencius(kit.Protocol):
         self._known = 0
         """No index above this one has a batch, as far as this replica has heard."""
         self._next = 0
-        """The lowest own index that may be unused."""
+        """This replica's lowest index that may be unused."""
         self._executed = 0
         self._proposals: dict[int, _Proposal] = {}
         self._suggested: dict[int, kit.Propose] = {}
@@ -152,7 +152,7 @@ class Mencius(kit.Protocol):
     # -- the owner
 
     def _suggest(self, event: kit.Propose) -> None:
-        """Put a batch into the next own index that no revoker has claimed (Rule 1)."""
+        """Put a batch into this replica's next index that no revoker has claimed (Rule 1)."""
         log = self._log
         self._skip(log.promised[self._me].upto)
         while self._next in log.votes:
@@ -164,7 +164,7 @@ class Mencius(kit.Protocol):
         self._propose(index, 1, Vote(0, event.batch))
 
     def _skip(self, upto: int) -> None:
-        """Leave the unused own indices up to `upto` unused for ever, so that those above can execute (Rule 2).
+        """Leave this replica's free indices up to `upto` unused for ever, so that those above can execute (Rule 2).
 
         The save is urgent. Say that A skips index 4, B executes a NOP there, and A loses power before its sync. A would
         take the index for unused, and C could learn a batch there.

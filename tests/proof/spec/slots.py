@@ -73,7 +73,7 @@ def sync(x: Instance, c: Batch):
 
 @action
 def reserve(x: Instance):
-    """A limit becomes durable, or any other record of an own slot."""
+    """A limit becomes durable, or any other record of a slot of this replica."""
     keep(x)
 
 

@@ -102,7 +102,8 @@ class RegisteredForEver(Invariant):
     def _lacks(self, replica: ReplicaId, id_: InstanceId, slots: Slots, named: Vector) -> bool:
         """True if an answer lacks one of the registered `slots`.
 
-        An own PreAccept may have overtaken the answer, which waited for the disk (E1). Its `initDep` then names `id_`.
+        The replica's own PreAccept may have overtaken the answer, which waited for the disk (E1). Its `initDep` then
+        names `id_`.
         """
         if any(slots[lane] > slot for lane, slot in enumerate(named) if lane != replica):
             return True
