@@ -1,5 +1,6 @@
 """The deploy of a second version of a byte machine: the switch, what it shows, and a forgotten version."""
 
+import io
 import json
 from dataclasses import replace
 
@@ -9,10 +10,12 @@ import trio
 import epaxos
 from epaxos.engine.apply.results import REPORTED
 from epaxos.observe.health import Health, why_needed
+from epaxos.shell.rollout import LOOK_S
 from epaxos.storage.damage import is_corrupt
 from epaxos.testing import MachineFault, check_machine, simulate
+from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
-from tests.support.cluster import linked, running, small, until
+from tests.support.cluster import linked, running, set_world, small, until
 from tests.support.health import statuses
 from tests.support.members import wipe
 
@@ -251,3 +254,63 @@ async def test_a_lost_voter_and_the_learner_on_its_new_disk_are_named_once(autoj
         await wipe(cluster, "IR")
         await trio.sleep(10)
         assert cluster.replicas["CA"].status()["switch_awaits"] == ["VA", "IR"]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("seed", range(3))
+async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojump_clock, cluster_text, seed):
+    """The latecomer has run no command, so by itself it cannot tell its cluster from a new one."""
+    async with open_cluster(small(cluster_text(3)), Released, seed=seed) as cluster:
+        set_world(cluster)
+        await cluster.start("CA", "VA")
+        await pay(cluster.replicas["CA"])
+        await trio.sleep(5 + 0.37 * seed)
+        cluster._make = Second
+        await cluster.start("IR")
+        assert await pay(cluster.replicas["IR"]) == 20
+        await trio.sleep(10)
+        assert not cluster.failures and cluster.replicas["IR"].status()["switch_awaits"] == ["CA", "VA"]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(("n", "is_cut"), [(1, False), (3, False), (3, True)])
+async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster_text, n, is_cut):
+    """The voter that restarts last hears of the read replica a second late, or only through the other voters."""
+    async with running(small(cluster_text(n)), Released) as cluster:
+        await pay(cluster.replicas["CA"])
+        cluster.add("SG")
+        cluster.launch("SG", read_replica=True)
+        await until(lambda: "SG" in cluster.replicas)
+        if is_cut:
+            cluster.network.cut("IR", "SG")
+        cluster._make = Second
+        for name in cluster.config.names:
+            await cluster.stop(name)
+            await trio.sleep(3)
+            await cluster.start(name)
+        await trio.sleep(15)
+        assert not cluster.failures and cluster.replicas[name].status()["switch_awaits"] == ["SG"]
+        await cluster.stop("SG")
+        await until(lambda: cluster.replicas["CA"].version_in_force == 2)
+
+
+@pytest.mark.trio
+async def test_switch_awaits_the_voters_of_a_restore(configure):
+    async with opened(configure(1), "CA", "old", Released) as replica:
+        await pay(replica)
+        await replica.backup("backup")
+    config = configure(2)
+    config = replace(config, cluster_id=epaxos.restore("backup", config, "CA", data="new/CA")["cluster_id"])
+    log, opening = io.StringIO(), trio.Event()
+
+    async def run_newer():
+        async with opened(config, "CA", "new", Second, log):
+            await opening.wait()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run_newer)
+        await until(lambda: '"serving"' in log.getvalue())
+        await trio.sleep(1.5 * LOOK_S)
+        async with opened(config, "VA", "new", Released) as older:
+            assert await pay(older) == 20
+        opening.set()
