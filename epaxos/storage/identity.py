@@ -23,6 +23,7 @@ beginning of the list is known."""
 MACHINE_UNNAMED: Final = "opaque"
 """The stored name of an embedded state machine whose class has no `machine_name`."""
 MACHINE_KEY_VALUE: Final = "key-value"
+MACHINE_PLAIN_LOG: Final = "log"
 FIRST_VERSION: Final = 1
 """The cluster version of release 0.1.0, which does not announce one."""
 
@@ -95,7 +96,8 @@ class Owner:
                 "written under another secret than that of the configuration, and the stored keys are hashed under the "
                 "old one. Set `secret` back"
             )
-        if not takes_machine(self.machine, asked.machine):
+        may_come_back = (self.machine, asked.machine) == (MACHINE_PLAIN_LOG, MACHINE_UNNAMED)  # the records will tell
+        if not (takes_machine(self.machine, asked.machine) or may_come_back):
             return (
                 f"this log is for the state machine {self.machine!r}, and the replica runs {asked.machine!r}. Start "
                 "the program that wrote it (`epaxos replica` runs 'key-value'), or give this one a directory of its own"
@@ -244,6 +246,9 @@ class PeerRecords(Interface):
     async def join(self, cluster_id: str) -> None:
         """Durably store that this directory is not an initial member's, and belongs to this cluster. Raises
         StorageError."""
+
+    async def rename_machine(self, name: str) -> None:
+        """Durably store another `Owner.machine`. Raises StorageError."""
 
     async def give_up(self, why: str) -> None:
         """Make every later start on this data fail with the reason `why`.

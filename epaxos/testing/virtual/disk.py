@@ -152,6 +152,12 @@ class VirtualDisk:
         await self.sync()
         self._owner = replace(self._owner, joined=True, cluster_id=cluster_id)
 
+    async def rename_machine(self, name: str) -> None:
+        """As `PeerRecords.rename_machine`."""
+        assert self._owner is not None
+        await self.sync()
+        self._owner = replace(self._owner, machine=name)
+
     async def give_up(self, why: str) -> None:
         """As `PeerRecords.give_up`."""
         await self.sync()

@@ -1,0 +1,83 @@
+"""A start without the machine: `open_replica` runs a plain log where the directory or a voter has a state machine.
+
+The cause is a forgotten argument, or a program that only follows the log. Such a replica votes, takes commands and
+gives entries. But it writes no snapshot, since an empty one would replace the state and the log that gave it. It
+answers no `read` either. So the machine finds its whole state at its next start, with all commands since.
+
+A machine with a `machine_name` needs none of this: its directories and its peers refuse a plain log. This module is for
+the two names that may meet, those of a plain log and of an unnamed machine.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, CUT, scc_key
+from epaxos.engine.snapshot.store import Snapshots
+from epaxos.errors import EpaxosError, StorageError
+from epaxos.machines.interface import BatchMachine, PlainLog, StandIn, StateMachine
+from epaxos.peers.rollback_check import RollbackCheck
+from epaxos.storage.damage import scan_keys
+from epaxos.storage.identity import MACHINE_PLAIN_LOG, MACHINE_UNNAMED
+from epaxos.storage.interface import LiveStore, Mounted
+
+_NO_MACHINE: Final = ("", MACHINE_PLAIN_LOG)
+_EFFECT: Final = "It answers no read, gives empty results, and cannot compact its log. Start it with the machine"
+_RELABELLED: Final = (
+    "the directory is that of a plain log, and the replica runs a state machine. Give the machine a directory of its "
+    "own. If it was the machine's until a start without one, `ignore_snapshot=True` computes the state from the whole "
+    "log. If that is compacted, start on an empty directory, and run `epaxos members replace`, or restore a backup"
+)
+
+
+async def claim(
+    mounted: Mounted, machine: StateMachine | BatchMachine, name: str, *, ignore_snapshot: bool
+) -> tuple[Mounted, StateMachine | BatchMachine]:
+    """Store `name` as that of the volume's machine, unless a state would be lost. Return the machine to run.
+
+    Release 0.7.0 and earlier stored the name of a plain log at a start without the machine. The machine gets such a
+    directory back if its state can still be computed. Otherwise this raises StorageError.
+    """
+    store, stored = mounted.store, mounted.owner.machine
+    if type(machine) is PlainLog and _may_have_state(store, is_unnamed=stored == MACHINE_UNNAMED):
+        return mounted, StandIn()
+    if (stored, name) == (MACHINE_PLAIN_LOG, MACHINE_UNNAMED):
+        replays_all = store.get(CUT) is None and (ignore_snapshot or not _has_executed_after(store, 0))
+        if not (replays_all or _may_have_state(store, is_unnamed=False)):
+            raise StorageError(f"{mounted.scratch or mounted.owner.replica}: {_RELABELLED}")
+    if name != stored:
+        await mounted.peer_records.rename_machine(name)
+    return mounted._replace(owner=replace(mounted.owner, machine=name)), machine
+
+
+def why_missing(machine: StateMachine | BatchMachine, check: RollbackCheck) -> str:
+    """Return the warning for a replica that runs without the machine of its cluster, or an empty text."""
+    if isinstance(machine, StandIn):
+        return f"its directory is that of a state machine, and `open_replica` got none. {_EFFECT}"
+    if type(machine) is not PlainLog:
+        return ""
+    voters = check.roster.others()
+    names = " ".join(each.name for each in voters if check.machines.get(each.name, "") not in _NO_MACHINE)
+    return names and f"there is a state machine at {names}, and `open_replica` got none here. {_EFFECT}"
+
+
+def _may_have_state(store: LiveStore, *, is_unnamed: bool) -> bool:
+    """True if the snapshot holds a state, or if the volume is that of an unnamed machine that may have one.
+
+    A machine has none if it has run commands, has saved nothing after them, and has run nothing since.
+    """
+    try:
+        snapshots = Snapshots(store, 0)
+        if (manifest := snapshots.manifest) is None:
+            return is_unnamed
+        if any(True for _ in islice(snapshots.load(), 1, None)):  # the first chunk is the session table
+            return True
+        return is_unnamed and (not manifest.commands or _has_executed_after(store, manifest.positions[-1].sccs))
+    except EpaxosError:  # the state was reset, or a record is damaged: the engine deals with both
+        return is_unnamed
+
+
+def _has_executed_after(store: LiveStore, scc: int) -> bool:
+    return any(True for _ in scan_keys(store, scc_key(APPLIED, scc + 1), APPLIED_END))

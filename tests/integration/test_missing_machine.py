@@ -1,0 +1,218 @@
+"""Starts without the machine, or with another one: nothing is destroyed, and no read is answered wrongly."""
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.machines.interface import PlainLog
+from epaxos.observe.health import Health
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.backups import configure as configure, opened
+from tests.support.cluster import History, running, set_world, small, until, write
+from tests.support.health import statuses
+from tests.support.members import put, wipe
+
+pytestmark = pytest.mark.trio
+
+
+class Ledger(History):
+    machine_name = "ledger"
+
+
+class Second(History, epaxos.VersionedMachine):
+    machine_version = 2
+
+
+class NamedLog(History):
+    """Its directory has the name that release 0.7.0 left after a start without the machine."""
+
+    machine_name = "log"
+
+
+class Nothing(epaxos.StateMachine):
+    def apply(self, command):
+        return b""
+
+    def save(self):
+        return []
+
+    def load(self, chunks):
+        pass
+
+
+async def restart(cluster, machine, *names):
+    await cluster.stop(*names)
+    cluster._make = machine
+    await cluster.start(*names)
+
+
+async def start_late(cluster, machine, name, **options):
+    """Start a new directory, also a second time if its first incarnation ends after it has opened."""
+    cluster._make = machine
+    cluster.launch(name, **options)
+    await trio.sleep(5)
+    if isinstance(cluster.failures.pop(name, None), epaxos.StateFetched):
+        await cluster.start(name)
+
+
+async def check_warned(cluster, name):
+    await until(lambda: cluster.events(name, "machine_missing"))
+    for stale in (False, True):
+        with pytest.raises(epaxos.Rejected, match="Start it with the machine"):
+            await cluster.replicas[name].read(b"?", reads=[b"k"], stale=stale)
+
+
+@pytest.mark.parametrize("machine", [History, Second, NamedLog])
+async def test_start_without_the_machine_keeps_state_and_later_commands(autojump_clock, cluster_text, machine):
+    async with running(small(cluster_text(3)), machine) as cluster:
+        await put(cluster, "CA")
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        await restart(cluster, PlainLog)
+        await write(cluster, "CA", 0, 40)  # enough for two checkpoints
+        await check_warned(cluster, "CA")
+        assert "`open_replica` got none" in Health.of(statuses(cluster)).faults["CA"]
+        await restart(cluster, machine)
+        assert await put(cluster, "VA") == 42
+
+
+async def test_empty_snapshot_with_later_commands_may_hide_a_state(autojump_clock, cluster_text):
+    class Queue(History):
+        def apply(self, command):
+            return super().apply(b"?" if command == b"nothing" else command)
+
+    async with running(small(cluster_text(1)), Queue) as cluster:
+        await put(cluster, "CA", b"nothing")
+        assert not (await cluster.replicas["CA"].snapshot(fresh=True)).chunks
+        await put(cluster, "CA")
+        await restart(cluster, PlainLog)
+        await write(cluster, "CA", 0, 40)
+        await restart(cluster, Queue)
+        assert await put(cluster, "CA") == 42
+
+
+@pytest.mark.parametrize("when", ["together", "late", "replaced"])
+async def test_new_directory_without_the_machine_takes_it_later(autojump_clock, cluster_text, when):
+    async with open_cluster(small(cluster_text(3)), History) as cluster:
+        set_world(cluster)
+        if when == "together":
+            cluster.launch("CA"), cluster.launch("VA")
+            await trio.sleep(0.01)
+        else:
+            await cluster.start(*cluster.config.names[: 2 if when == "late" else 3])
+            await put(cluster, "CA", b"?")
+        cluster._make = PlainLog
+        if when == "replaced":
+            await wipe(cluster, "IR")
+            await cluster.replicas["CA"].replace_member("IR")
+        else:
+            await start_late(cluster, PlainLog, "IR")
+        await write(cluster, "CA", 0, 40)
+        await check_warned(cluster, "IR")
+        await restart(cluster, History, "IR")
+        assert await put(cluster, "IR") == 41
+
+
+async def test_plain_log_takes_no_snapshot_while_a_voter_has_a_machine(autojump_clock, cluster_text):
+    async with open_cluster(small(cluster_text(3)), PlainLog) as cluster:
+        set_world(cluster)
+        await cluster.start("CA", "VA")
+        await start_late(cluster, History, "IR")
+        await write(cluster, "IR", 0, 40)
+        await check_warned(cluster, "CA")
+        assert not cluster.replicas["CA"].status()["checkpoints"]["kept"]
+        assert await put(cluster, "IR") == 41
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_initial_members_refuse_another_machine(autojump_clock, cluster_text, is_late):
+    async with open_cluster(small(cluster_text(3)), Ledger) as cluster:
+        set_world(cluster)
+        await cluster.start(*(["CA", "VA"] if is_late else ["CA"]))
+        await start_late(cluster, PlainLog, "IR")
+        assert "state machine: " in cluster.events("IR", "peer_refused")[0]["text"]
+        with pytest.raises(epaxos.Rejected, match="Start it with the machine"):
+            await cluster.replicas["IR"].read(b"?", stale=True)
+        with pytest.raises(epaxos.Rejected, match="no_quorum"):
+            await put(cluster, "IR")
+
+
+async def test_read_replica_without_the_machine_follows_the_log_and_is_healthy(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1))) as cluster:
+        cluster.add("SG")
+        await start_late(cluster, PlainLog, "SG", read_replica=True)
+        entries = cluster.replicas["SG"].log()
+        await put(cluster, "CA")
+        assert (await anext(entries)).payload == b"x"
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(3)
+        assert cluster.events("SG", "machine_missing") and Health.of(statuses(cluster)).health == "healthy"
+
+
+async def test_read_replica_with_a_machine_does_not_disturb_a_plain_log(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), PlainLog) as cluster:
+        cluster.add("SG")
+        await start_late(cluster, History, "SG", read_replica=True)
+        assert (await cluster.replicas["CA"].snapshot(fresh=True)).checkpoint == 1
+        assert (await cluster.replicas["CA"].snapshot()).checkpoint == 1
+        assert not cluster.events("CA", "machine_missing")
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_machine_without_a_state_gives_way_to_a_plain_log(autojump_clock, cluster_text, is_named):
+    """An unnamed one must have run nothing since its snapshot. The name of a plain log lifts that condition."""
+    machine = type("Nothing", (Nothing,), {"machine_name": "log"}) if is_named else Nothing
+    async with running(small(cluster_text(3)), History if is_named else machine) as cluster:
+        await cluster.replicas["CA"].append(b"old")
+        await restart(cluster, machine)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        if is_named:
+            await cluster.replicas["CA"].append(b"later")
+        await trio.sleep(1)
+        await restart(cluster, PlainLog)
+        fresh = await cluster.replicas["CA"].snapshot(fresh=True)
+        assert (await cluster.replicas["CA"].snapshot()).checkpoint == fresh.checkpoint
+        await until(lambda: Health.of(statuses(cluster)).health == "healthy")
+
+
+async def test_backup_without_the_machine_is_that_of_the_machine(configure):
+    config = configure(1)
+    async with opened(config, "CA", "data") as replica:
+        await replica.propose(b"one")
+        await replica.snapshot(fresh=True)
+    async with opened(config, "CA", "data", PlainLog) as replica:
+        await replica.append(b"two")
+        entries = replica.log(checkpoint=(await replica.snapshot(fresh=True)).checkpoint)
+        await replica.append(b"three")
+        assert (await anext(entries)).payload == b"three"
+        assert (await replica.backup("backup"))["machine"] == "opaque"
+    epaxos.load_state("backup", copy := History())
+    assert copy.commands == [b"one", b"two", b"three"]
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_unnamed_machine_gets_a_relabelled_directory_back(configure, has_snapshot):
+    config = configure(1)
+    async with opened(config, "CA", "data", NamedLog) as replica:
+        await replica.propose(b"one")
+        if has_snapshot:
+            await replica.snapshot(fresh=True)
+    if not has_snapshot:
+        with pytest.raises(epaxos.StorageError, match="ignore_snapshot=True"):
+            async with opened(config, "CA", "data"):
+                pass
+    for ignore_snapshot in (not has_snapshot, False):
+        async with opened(config, "CA", "data", ignore_snapshot=ignore_snapshot) as replica:
+            assert await replica.read(b"?") == b"1"
+
+
+async def test_machine_leaves_the_directory_of_a_compacted_plain_log_as_it_is(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), PlainLog) as cluster:
+        await write(cluster, "CA", 0, 60)
+        await cluster.stop()
+        cluster._make = History
+        cluster.launch("CA", ignore_snapshot=True)
+        await until(lambda: "CA" in cluster.failures)
+        assert "that of a plain log" in str(cluster.failures["CA"])
+        await restart(cluster, PlainLog, "CA")
+        assert cluster.replicas["CA"].status()["history"] is not None
