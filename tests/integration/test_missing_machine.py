@@ -216,3 +216,14 @@ async def test_machine_leaves_the_directory_of_a_compacted_plain_log_as_it_is(au
         assert "that of a plain log" in str(cluster.failures["CA"])
         await restart(cluster, PlainLog, "CA")
         assert cluster.replicas["CA"].status()["history"] is not None
+
+
+async def test_directory_keeps_the_name_that_its_machine_gets_later(configure):
+    config = configure(1)
+    for machine in (History, Ledger):
+        async with opened(config, "CA", "data", machine) as replica:
+            await replica.propose(b"one")
+    for machine in (History, PlainLog):
+        with pytest.raises(epaxos.StorageError, match="for the state machine 'ledger'"):
+            async with opened(config, "CA", "data", machine):
+                pass

@@ -518,9 +518,11 @@ def test_writes_that_were_lost_after_a_kill_are_found_by_the_next_start(
 
 def test_a_log_is_for_one_kind_of_machine(stopped: Path) -> None:
     as_written_by_0_1_0(stopped)
-    for machine in ("opaque", "opaque", "ledger", "ledger"):  # a class may be given a name later
-        with used(stopped, replace(OURS, machine=machine)):
-            assert json.loads((stopped / "identity").read_text())["machine"] == machine
+    for machine in ("opaque", "log", "ledger"):  # opening alone changes no stored name
+        with used(stopped, replace(OURS, machine=machine)) as mounted:
+            assert json.loads((stopped / "identity").read_text())["machine"] == "opaque"
+            if machine == "ledger":
+                trio.run(mounted.peer_records.rename_machine, machine)
     for machine in ("key-value", "opaque", "till"):
         with (
             pytest.raises(
