@@ -24,6 +24,7 @@ from epaxos.engine.epochs.history import UNKNOWN, EpochLog
 from epaxos.engine.epochs.non_voter import Position
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.segment import LogSegment, decoding
+from epaxos.engine.freshness import Freshness
 from epaxos.engine.learner.serve import HOLD_US, Answer
 from epaxos.engine.output import Output
 from epaxos.engine.snapshot.checkpoints import Checkpoints
@@ -32,7 +33,7 @@ from epaxos.engine.snapshot.parts import checksum
 from epaxos.errors import ProtocolError
 from epaxos.ids import PeerId
 from epaxos.limits import InternalLimits
-from epaxos.messages import Compacted, Pull, Pulled
+from epaxos.messages import Compacted, Pull, Pulled, PullFresh
 from epaxos.protocols.interface import NEVER, Note, Now
 
 RETRY_US: Final = HOLD_US + 300_000
@@ -50,6 +51,12 @@ class Arrival(NamedTuple):
     segment: LogSegment
     since: Now | None
     """With the segment, the state has every write that was acknowledged before this time. None if that is unknown."""
+    is_proven: bool
+    """True if `since` counts for `Freshness.proven_us`.
+
+    Only the answer to `PullFresh` rests on no clock. While the cluster version lacks that message, every age counts,
+    as it does for stale reads: it is too small only if both clocks of the source have stood still.
+    """
 
 
 @dataclass(slots=True)
@@ -76,12 +83,14 @@ class PullClient:
         epoch_log: EpochLog,
         peers: Peers,
         checkpoints: Checkpoints,
+        freshness: Freshness,
         limits: InternalLimits,
     ) -> None:
         self._limits = limits
         self._out = out
         self._incarnation = incarnation
         self._checkpoints = checkpoints
+        self._freshness = freshness
         self._epoch_log = epoch_log
         self._peers = peers
         self._requests = 0
@@ -116,6 +125,9 @@ class PullClient:
         """Send the next request if it is due. It omits the `staged` ids. Return the latest time to call again."""
         now_us, request = self._out.now.mono_us, self._request
         sources = self._sources()
+        # An idle source would hold the open request for `HOLD_US`. It drops that request for the next.
+        if request is not None and request.checksum is None and type(request.pull) is Pull and self._needs_fresh():
+            request, self._request, self._due_us = None, None, 0
         # A source that is no longer among the preferred, and has not begun to answer, gets only one more round trip.
         if request is not None and request.source not in sources and request.checksum is None:
             self._due_us = min(self._due_us, now_us + self._rtt_us(request.source) + SLACK_US)
@@ -155,6 +167,12 @@ class PullClient:
         level = peers.later(epoch.number - 1)
         return [peer for peer in level if peer in peers.lanes] or level
 
+    def _needs_fresh(self) -> bool:
+        """True if the next request is a `PullFresh`. A learner that is far behind catches up without probes first."""
+        epoch, now = self._epoch_log.current, self._out.now
+        is_level = epoch is not UNKNOWN and not epoch.votes and not self.behind
+        return is_level and now.version >= PullFresh.since and self._freshness.is_demanded(now.mono_us)
+
     def _rtt_us(self, peer: PeerId) -> int:
         return self._peers.rtts_us.get(peer, HOLD_US)
 
@@ -171,7 +189,7 @@ class PullClient:
         staged.resume(self._epoch_log.executor.executed())
         watermark, beyond = staged.executed()
         named = sorted(beyond)[: self._limits.beyond_ids]  # it must fit a message; others come again, and are skipped
-        return Pull(
+        return (PullFresh if self._needs_fresh() else Pull)(
             incarnation=self._incarnation,
             request=self._requests,
             epoch=self._epoch_log.current.number,
@@ -188,6 +206,8 @@ class PullClient:
 
     def _await(self, request: _Request) -> None:
         self._due_us = self._out.now.mono_us + self._retry_us(request.source) + 2 * self._rtt_us(request.source)
+        if isinstance(request.pull, PullFresh):  # the source asks a quorum, and awaits the commands in flight
+            self._due_us += 2 * max(self._peers.rtts_us.values(), default=0)
 
     def on_pulled(self, peer: PeerId, message: Pulled | Compacted) -> Arrival | None:
         """Return the answer that this message completes. The caller must apply or stage it."""
@@ -259,7 +279,8 @@ class PullClient:
         # The source measured the age after the request left. Counted from the request, the state never seems too new.
         age_us = 1_000 * answer.age_ms
         since = Now(asked.mono_us - age_us, asked.wall_us - age_us) if age_us >= 0 else None
-        return Arrival(configuration, segment, since)
+        is_proven = isinstance(request.pull, PullFresh) or self._out.now.version < PullFresh.since
+        return Arrival(configuration, segment, since, is_proven)
 
     def _read(self, request: _Request) -> tuple[Answer, Configuration, LogSegment]:
         data, epoch = bytes(request.data), self._epoch_log.current

@@ -19,6 +19,8 @@ from epaxos.engine.submission import (
     Change,
     Clock,
     Damaged,
+    DemandFresh,
+    Flush,
     GiveUpLeases,
     PeerEpoch,
     PullFrom,
@@ -157,6 +159,8 @@ class EventTrace:
                 | BeginStaleBackup()
                 | BeginMemoryBackup()
                 | MeasureAge()
+                | DemandFresh()
+                | Flush()
                 | Pin()
                 | Unpin()
                 | SaveRecord()

@@ -1,0 +1,79 @@
+"""Finds the end of the log: a cursor of this replica above every entry that was acknowledged anywhere before a moment.
+
+`log(follow=False)` stops there, and a position that the log has not reached by then is not of this log. The search logs
+nothing. It waits for one of two things, each begun after that moment, and then takes the cursor of all that has
+executed here. Whatever had executed at the end of the wait is below that cursor.
+
+- **A linearizable read of the key**, which the machine does not see. Its reply comes only once every acknowledged write
+  of the key has executed here: otherwise a `read` would be stale too. That holds by a quorum's dependencies under
+  EPaxos, by the read index under a leader, and by the lease with local reads, whose demands on clocks it shares. Writes
+  of other keys do not hold it up.
+- **A freshness probe**, for all keys, and wherever that read is not answered. Every protocol must answer it with a
+  point that covers each write that any replica had decided (duty 6 of `protocols/interface.py`). A write is decided
+  before it is acknowledged, and before any consumer gets it. The probe always asks a quorum, also with local reads. It
+  does not count behind a Stop, since the next epoch may have acknowledged more. A read replica has its source send the
+  probe, and counts only an answer with all that the source had executed at its end (`engine/learner/serve.py`).
+
+So a replica that is cut off, or a deposed leader, finds no end. One that lags finds it only once it has caught up.
+
+Replicas of 0.7.0 answer reads and probes alike. But they send no probe on request, so below cluster version 8 a read
+replica waits for its source's periodic one. It then relies on the age that the source reports (`Arrival.is_proven`).
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+from epaxos.engine.freshness import DEMAND_US
+from epaxos.engine.submission import DemandFresh, Flush
+from epaxos.errors import Rejected
+from epaxos.machines.opaque import NO_QUERY, NO_QUERY_SINCE, opaque_query
+from epaxos.packing import pack_commands
+from epaxos.shell.dispatcher import Dispatcher
+from epaxos.shell.driver import Driver
+from epaxos.shell.proposals import Proposal
+
+
+class LogEnd:
+    """One search, in one incarnation. It runs in no task, so a poll that times out loses no progress."""
+
+    def __init__(self, dispatcher: Dispatcher, driver: Driver, key: bytes | None) -> None:
+        """The moment is now. With a `key`, the end need only be above the entries that write it."""
+        self.incarnation = driver.incarnation
+        self.key = key
+        self._cursor: int | None = None
+        self._began_us = driver.now_us()
+        self._deadline_us = self._began_us + round(1e6 * dispatcher.timeout_s)
+        self._demand_us = self._began_us + 1
+        """The time of the next demand. In virtual time, a probe of the same microsecond may precede a write."""
+        self._read: Proposal | None = None
+        if key is not None and dispatcher.is_opaque and driver.rollback_check.version.number >= NO_QUERY_SINCE:
+            with suppress(Rejected):  # the key is longer than any command's
+                packed = pack_commands(dispatcher.secret, [opaque_query(NO_QUERY, reads=[key])])
+                self._read = Proposal(1)
+                dispatcher.submit(self._read, dispatcher.new_connection_id(), packed, 1, self._deadline_us)
+
+    @property
+    def wake_s(self) -> float:
+        """The trio time by which `look` must be called again. It must be called after each turn too."""
+        if self._cursor is not None:
+            return math.inf
+        return (self._deadline_us if self._read is not None else min(self._demand_us, self._deadline_us)) / 1e6
+
+    def look(self, driver: Driver) -> int | None:
+        """Return the end, which need not be durable yet, or None while it is not known. Raises Rejected."""
+        if self._cursor is not None:
+            return self._cursor
+        now_us, read = driver.now_us(), self._read
+        if read is not None and not isinstance(read.outcomes[0], bytes):
+            self._read = read = None
+        if driver.engine.freshness.proven_us > self._began_us or (read is not None and not read.left):
+            self._cursor = driver.engine.applied.cursor
+            driver.post(Flush())
+        elif now_us >= self._deadline_us:
+            raise Rejected("no_quorum", "this replica could not catch up with a quorum in time: see `epaxos status`")
+        elif read is None and now_us >= self._demand_us:
+            self._demand_us = now_us + DEMAND_US
+            driver.post(DemandFresh(self._began_us))
+        return self._cursor
