@@ -57,6 +57,13 @@ class Forgetful(Careless):
     machine_version = 1
 
 
+class Unlisted(dict):
+    """The listeners of a virtual network in which IR refuses calls."""
+
+    def __contains__(self, replica):
+        return replica != 2 and super().__contains__(replica)
+
+
 async def deploy(cluster, machine, *names):
     cluster._make = machine
     for name in names:
@@ -257,8 +264,8 @@ async def test_a_lost_voter_and_the_learner_on_its_new_disk_are_named_once(autoj
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("seed", range(3))
-async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojump_clock, cluster_text, seed):
+@pytest.mark.parametrize(("seed", "deaf_s"), [(0, 0), (1, 0), (2, 9)])
+async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojump_clock, cluster_text, seed, deaf_s):
     """The latecomer has run no command, so by itself it cannot tell its cluster from a new one."""
     async with open_cluster(small(cluster_text(3)), Released, seed=seed) as cluster:
         set_world(cluster)
@@ -266,7 +273,11 @@ async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojum
         await pay(cluster.replicas["CA"])
         await trio.sleep(5 + 0.37 * seed)
         cluster._make = Second
+        if deaf_s:  # its own calls succeed, but no peer can call it and report
+            cluster.network.listeners = Unlisted(cluster.network.listeners)
         await cluster.start("IR")
+        await trio.sleep(deaf_s)
+        cluster.network.listeners = dict(cluster.network.listeners)
         assert await pay(cluster.replicas["IR"]) == 20
         await trio.sleep(10)
         assert not cluster.failures and cluster.replicas["IR"].status()["switch_awaits"] == ["CA", "VA"]
