@@ -33,6 +33,14 @@ def client_weights(text: str) -> dict[str, float]:
     return weights
 
 
+def holder_sites(matrix: Matrix, text: str) -> tuple[str, ...]:
+    """Return the sites of a value of `--local-reads`: `all`, or such as `CA,IR`. Raises ConfigError."""
+    sites = matrix.sites if text == "all" else tuple(word.strip() for word in text.split(","))
+    for site in sites:
+        matrix.index(site)
+    return sites
+
+
 def choose(name_or_path: str, sites: str) -> Matrix:
     """Return a matrix, reduced to `sites` if any are named. Raises ConfigError as `load`."""
     return load(name_or_path, site_names(sites))

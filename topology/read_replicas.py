@@ -39,7 +39,7 @@ def place(matrix: Matrix, voters: Sequence[str], weights: Mapping[str, float]) -
     total = math.fsum(weights.values())
     without_us, sites = math.fsum(cost_us.values()) / total, list[str]()
     while len(sites) < LEARNERS_MAX and any(cost_us.values()):
-        sites.append(max(sorted(cost_us), key=cost_us.__getitem__))
+        sites.append(max(sorted(cost_us, key=matrix.index), key=cost_us.__getitem__))
         cost_us = {site: min(us, weights[site] * matrix.between_us(site, sites[-1])) for site, us in cost_us.items()}
     return ReadReplicas(
         sites=tuple(sorted(sites, key=matrix.index)),

@@ -22,9 +22,11 @@ from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluste
 from epaxos.bench.harness.sites import Measured, SiteResult
 from epaxos.bench.load import open_loop, pipelined, schedule as load
 from epaxos.bench.load.placement import FIXED_WITHIN_US, Placement
+from epaxos.bench.load.settling import Settling
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
 from epaxos.errors import EpaxosError
+from epaxos.observe.health import why_not_ready
 from epaxos.protocols.registry import spec_of
 from epaxos.runtime import system
 from epaxos.runtime.nursery import bare_nursery
@@ -126,7 +128,23 @@ async def prepare(cluster: LocalCluster, matrix: Matrix, progress: Progress) -> 
 
     for site in matrix.sites:
         await cluster.wait_until(site, is_led, within_s=READY_WITHIN_S, what="follow the chosen leader")
+    await settle(cluster, max(map(max, matrix.rtt_us)), progress)
     return links_us
+
+
+async def settle(cluster: LocalCluster, longest_rtt_us: int, progress: Progress) -> None:
+    """Wait until all replicas steadily serve under the preferred leader, if there is one, or `Settling` gives up."""
+    names, leader = cluster.spec.names, cluster.spec.leader
+    settling = Settling(longest_rtt_us, round(trio.current_time() * 1e6))
+    while True:
+        statuses = [await cluster.status(site) for site in names]
+        reigns = [reign(each["detail"]) for each in statuses]
+        is_led = leader is None or all(lane == names.index(leader) for lane, _ in reigns)
+        serves = is_led and not any(map(why_not_ready, statuses))
+        if settling.is_over(round(trio.current_time() * 1e6), reigns if serves else None):
+            return
+        progress("waiting until the cluster serves")
+        await trio.sleep(_POLL_S)
 
 
 async def idle(cluster: LocalCluster, progress: Progress) -> None:

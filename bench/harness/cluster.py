@@ -159,9 +159,9 @@ class LocalCluster:
             raise ClusterError(f"`epaxos {' '.join(args)}` failed: {done.stderr.decode(errors='replace').strip()}")
         return done.stdout.decode()
 
-    async def read_locally(self, prefix: bytes, *, within_s: float) -> None:
-        """Let every replica hold a prefix. Raises ClusterError."""
-        await self.change(Plan(leases=LeaseChange(add=(prefix,))), within_s=within_s)
+    async def read_locally(self, prefix: bytes, holders: tuple[str, ...] = (), *, within_s: float) -> None:
+        """Let these replicas hold a prefix, by default all. Raises ClusterError."""
+        await self.change(Plan(leases=LeaseChange(add=(prefix,), holders=holders)), within_s=within_s)
 
     async def change(self, plan: Plan, *, within_s: float) -> None:
         """Change the configuration of the cluster. Raises ClusterError.

@@ -6,16 +6,17 @@ protocol has none; back. All phases have the same length.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from functools import partial
 from typing import Final
 
 import trio
 
-from epaxos.bench.harness import sites
-from epaxos.bench.harness.cell import READY_WITHIN_S, CellError, check_links
+from epaxos.bench.harness.cell import READY_WITHIN_S, CellError, prepare
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.timeline import OTHER, SHARED, Answer, Outage
 from epaxos.bench.load import closed_loop, open_loop, schedule as load
@@ -31,7 +32,6 @@ PHASES: Final = 5
 LANES: Final = 192
 """The number of connections at each site, and so of commands in flight during an outage. Further commands leave late,
 which counts in their latency."""
-LED_WITHIN_S: Final = 30.0
 _START_IN_S: Final = 1.0
 """The time for opening connections before the first command is due."""
 _POLL_S: Final = 0.05
@@ -112,34 +112,15 @@ class Record:
 async def run(spec: ClusterSpec, matrix: Matrix, script: Script, progress: Progress) -> Record:
     """Start a cluster, load it, kill replicas by the script, and stop it. No process of it is left afterwards.
 
-    Raises ClusterError if a replica ends by itself or does not come back. Raises CellError if the links are not those
-    of the matrix, or if the leader is not the chosen one.
+    Raises ClusterError if a replica ends by itself or does not come back, or if the leader is not the chosen one.
+    Raises CellError if the links are not those of the matrix.
     """
     progress("starting")
     async with local_cluster(spec) as cluster:
-        await cluster.wait_ready(within_s=READY_WITHIN_S)
-        progress("measuring the links")
-        await check_links(cluster, matrix)
-        await _led(cluster, matrix)
+        await prepare(cluster, matrix, progress)
         record = await _loaded(cluster, matrix, script, progress)
         progress("stopping")
     return record
-
-
-async def _led(cluster: LocalCluster, matrix: Matrix) -> None:
-    """Wait until the chosen site is the leader. This returns at once for a protocol without a leader."""
-    wanted = cluster.spec.leader
-    with trio.move_on_after(LED_WITHIN_S):
-        while wanted is not None:
-            try:
-                led = sites.leader_of(matrix, [await cluster.status(site) for site in matrix.sites])
-            except ValueError:
-                led = None
-            if led == wanted:
-                return
-            await trio.sleep(_POLL_S)
-        return
-    raise CellError(f"{wanted} did not become the leader within {LED_WITHIN_S:g} s")
 
 
 async def _loaded(cluster: LocalCluster, matrix: Matrix, script: Script, progress: Progress) -> Record:
@@ -183,11 +164,16 @@ async def _outage(cluster: LocalCluster, planned: Outage, zero_s: float, progres
     await cluster.kill(site)
     progress(f"load; {site} is dead")
     await trio.sleep_until(zero_s + planned.restarted_us / 1e6)
-    restarted_us = now_us()
+    restarted_us, restarted_s = now_us(), time.time()
     await cluster.launch(site)
     progress(f"load; {site} comes back")
     await _serves(cluster, site)
-    return replace(planned, killed_us=killed_us, restarted_us=restarted_us, serving_us=now_us())
+    serving_us = now_us()
+    ups_s = (
+        datetime.fromisoformat(each["time"]).timestamp() for each in cluster.events(site) if each["event"] == "peer_up"
+    )
+    linked_us = next((restarted_us + round((s - restarted_s) * 1e6) for s in ups_s if s >= restarted_s), None)
+    return replace(planned, killed_us=killed_us, restarted_us=restarted_us, linked_us=linked_us, serving_us=serving_us)
 
 
 async def _serves(cluster: LocalCluster, site: str) -> None:

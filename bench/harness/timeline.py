@@ -20,6 +20,10 @@ OTHER: Final = "other"
 SHARED: Final = "shared"
 """The key that all sites write."""
 KINDS: Final = (OTHER, SHARED)
+DEAD: Final = "while dead"
+BACK: Final = "after the restart"
+PHASES: Final = {DEAD: "down_us", BACK: "back_us"}
+"""The phases of an outage that are judged apart -> the field of `Gap`."""
 
 
 class Answer(NamedTuple):
@@ -48,6 +52,8 @@ class Outage:
     serving_us: int
     until_us: int
     """The end of the time in which gaps count to this outage."""
+    linked_us: int | None = None
+    """Its first link after the restart, or None if that came at once. Until then it only takes CPU and disk."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +72,8 @@ class Gap:
     """The longest time without an answer from the kill to the restart, or to the end if there was no further answer."""
     back_us: int
     """The longest time without an answer from the restart on."""
+    catch_up_us: int
+    """The same from the replica's first link on, when it catches up. A longer `back_us` comes from its start alone."""
     wait_before_us: int | None
     """The longest latency of the commands due before the first kill."""
     wait_us: int | None
@@ -73,15 +81,15 @@ class Gap:
     unanswered: int
     """The number of commands due during the outage that were refused or have an unknown outcome."""
 
-    @property
-    def within_rtt(self) -> bool:
-        """True if no gap was longer than one round trip, during the outage and the return."""
-        return max(self.down_us, self.back_us) <= self.rtt_us
+    def is_within_rtt(self, phase: str) -> bool | None:
+        """True if no gap of one of the `PHASES` was longer than a round trip.
 
-    @property
-    def is_of_the_load(self) -> bool:
-        """True if the commands were more than a round trip apart, and no gap was a round trip longer than that."""
-        return self.spacing_us > self.rtt_us and max(self.down_us, self.back_us) <= self.spacing_us + self.rtt_us
+        None if the commands were more than a round trip apart, and no gap was a round trip longer than that.
+        """
+        us: int = getattr(self, PHASES[phase])
+        if us <= self.rtt_us:
+            return True
+        return None if self.rtt_us < self.spacing_us and us <= self.spacing_us + self.rtt_us else False
 
 
 def survivors_rtt_us(matrix: Matrix, site: str, dead: str) -> int:
@@ -95,7 +103,7 @@ def gaps(
 ) -> list[Gap]:
     """Return the gaps of every surviving site and kind of key. `due` has the intended send times of all commands, and
     `quiet_us` is the time of the first kill."""
-    found = []
+    found, linked_us = [], outage.linked_us or outage.restarted_us
     for site, kind in itertools.product(matrix.sites, KINDS):
         if site == outage.site:
             continue
@@ -113,6 +121,7 @@ def gaps(
                 before_us=longest_gap_us(at_us, 0, quiet_us),
                 down_us=longest_gap_us(at_us, outage.killed_us, outage.restarted_us),
                 back_us=longest_gap_us(at_us, outage.restarted_us, outage.until_us),
+                catch_up_us=longest_gap_us(at_us, min(linked_us, outage.until_us), outage.until_us),
                 wait_before_us=max(_took(these, 0, quiet_us), default=None),
                 wait_us=max(waited, default=None),
                 unanswered=planned - len(waited),

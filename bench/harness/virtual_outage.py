@@ -37,7 +37,10 @@ class _Run:
             seed=script.seed,
             leader=None if leader is None else matrix.index(leader),
         )
-        self.zero_us = LINKS_UP_US + round(WARMUP_S * 1e6)
+        self.bench.run_until(LINKS_UP_US)
+        self.bench.settle()
+        self.start_us = self.bench.now_us
+        self.zero_us = self.start_us + round(WARMUP_S * 1e6)
         self.outages: list[Outage] = []
 
     def record(self, progress: Progress) -> Record:
@@ -48,13 +51,13 @@ class _Run:
             plan = script.plan(name)
             record.add_due(name, plan)
             for arrival in (each for client in plan for each in client):
-                bench.at(LINKS_UP_US + arrival.at_us, bench.ask, site, arrival.key, b"v" * 16)
+                bench.at(self.start_us + arrival.at_us, bench.ask, site, arrival.key, b"v" * 16)
         for name, killed_us, restarted_us, until_us in script.kills():
             outage = Outage(
                 site=name, killed_us=killed_us, restarted_us=restarted_us, serving_us=until_us, until_us=until_us
             )
             bench.at(self.zero_us + killed_us, self._kill, outage)
-        for at_us in range(0, self.zero_us + script.until_us + DRAIN_US, STEP_US):
+        for at_us in range(self.start_us, self.zero_us + script.until_us + DRAIN_US, STEP_US):
             bench.run_until(at_us)
             if at_us == self.zero_us:
                 self._check_leader()
@@ -68,7 +71,7 @@ class _Run:
             if led != {self.matrix.index(self.leader)}:
                 raise CellError(
                     f"{self.protocol} was not led by {self.leader} when the measurement began, "
-                    f"{WARMUP_S:g} s after the links came up: `config.preferred` must lead by then"
+                    f"{self.zero_us / SECOND_US:g} s after the start: `config.preferred` must lead by then"
                 )
 
     def _kill(self, outage: Outage) -> None:

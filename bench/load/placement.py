@@ -13,7 +13,7 @@ from epaxos.protocols.epaxos.fixed_quorum import BOOTSTRAP_US
 from epaxos.protocols.registry import EPAXOS, RAFT, ProtocolSpec, spec_of
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.topology import Matrix, planner
-from epaxos.topology.leases import leased
+from epaxos.topology.planner import Mix
 
 FIXED_WITHIN_US: Final = 2 * BOOTSTRAP_US
 """The time that a new cluster stays idle, at most, to choose the fixed quorum that the plan assumes. Under load that
@@ -29,66 +29,88 @@ class Placement:
     """Each site with clients -> the voter to which they send their commands."""
     weights: dict[str, float] = field(default_factory=dict)
     """Each site with clients -> its share of the load. Empty unless the user chose voters or weights."""
-    is_leased: bool = False
-    """True if the voters read all keys locally."""
+    holders: tuple[str, ...] = ()
+    """The voters that read all keys locally."""
     commit_quorum: int | None = None
     """The size of a flexible quorum below the majority."""
 
     @classmethod
-    def everywhere(cls, matrix: Matrix) -> Placement:
+    def everywhere(cls, matrix: Matrix, holders: Sequence[str] = ()) -> Placement:
         """Return a voter at every site, each with equal clients of its own."""
-        return cls(voters=matrix.sites, via={site: site for site in matrix.sites})
+        held_at = tuple(site for site in matrix.sites if site in holders)
+        return cls(voters=matrix.sites, via={site: site for site in matrix.sites}, holders=held_at)
 
     def computed_us(
         self, matrix: Matrix, protocol: str, leader: str | None, load: CellLoad
     ) -> dict[str, Mapping[str, float]]:
-        """Return `reads` and `writes` -> site -> the planner's latency. Empty without weights or a model."""
+        """Return `reads` and `writes` -> site -> the planner's mean latency. Empty without weights or a model."""
         if not (self.weights and spec_of(protocol).latency):
             return {}
-        choices = planner.placed(matrix, self.weights, protocol, self.voters, load.hot_share, self.commit_quorum)
-        (choice,) = (each for each in choices if each.leader == leader)
-        found = leased(matrix, choice, self.weights, self.voters if self.is_leased else ())
+        mix = mix_of(load, self.holders)
+        choices = planner.placed(matrix, self.weights, protocol, self.voters, mix, self.commit_quorum)
+        (found,) = (each.mix for each in choices if each.leader == leader)
         writes_us = {site: us + found.reads_us[site] * load.read_first for site, us in found.writes_us.items()}
         return {"reads": found.reads_us, "writes": writes_us}
+
+
+def mix_of(load: CellLoad, holders: tuple[str, ...]) -> Mix:
+    """Return a load in the planner's terms. A write that follows a read counts as both."""
+    writes = 1 - load.read_share
+    reads = load.read_share + writes * load.read_first
+    return Mix(load.hot_share, reads / (reads + writes), holders)
+
+
+def best_voters(
+    matrix: Matrix,
+    spec: ProtocolSpec,
+    sizes: Sequence[int],
+    weights: Mapping[str, float],
+    mix: Mix,
+    *,
+    quorum: int | None,
+    leader: str | None = None,
+) -> tuple[str, ...]:
+    """Return the sites of a protocol's best placement with any of these numbers of voters. Raises ConfigError.
+
+    A number of voters whose majority is below the commit `quorum` counts only if there is no other.
+    """
+    if spec.is_flexible and quorum:
+        sizes = [size for size in sizes if size // 2 + 1 >= quorum] or sizes
+    choices = planner.plan(matrix, weights, sizes=sizes, mix=mix, protocols=[_model(spec)], leader=leader)
+    return next(each.replicas for each in choices if each.commit_quorum == _quorum(spec, len(each.replicas), quorum))
 
 
 def planned(
     matrix: Matrix,
     spec: ProtocolSpec,
-    voters: int | Sequence[str],
+    voters: Sequence[str],
     weights: Mapping[str, float],
+    mix: Mix,
     *,
-    conflict: float,
-    is_leased: bool,
     quorum: int | None,
 ) -> dict[str | None, Placement]:
-    """Return each possible leader, or None -> the placement under it, the best first. Raises ConfigError.
-
-    A number of voters stands where the planner puts them. A protocol without a model is placed like Raft or EPaxos.
-    Only a flexible one takes the commit `quorum`.
-    """
-    model = (spec if spec.latency else RAFT if spec.has_leader else EPAXOS).name
-    size = voters if isinstance(voters, int) else len(voters)
-    if not (spec.is_flexible and 1 <= size <= MAX_REPLICAS and Plan(protocol=spec.name, quorum=quorum).options(size)):
-        quorum = None
-    if isinstance(voters, int):
-        best = planner.plan(matrix, weights, sizes=[voters], conflict=conflict, protocols=[model])
-        voters = next(each.replicas for each in best if each.commit_quorum == quorum)
-    choices = planner.placed(matrix, weights, model, voters, conflict, quorum)
+    """Return each possible leader, or None -> the placement under it, the best first. Raises ConfigError."""
+    quorum = _quorum(spec, len(voters), quorum)
+    choices = planner.placed(matrix, weights, _model(spec), voters, mix, quorum)
     shares = {site: weights[site] / math.fsum(weights.values()) for site in matrix.sites if weights.get(site)}
-
-    def via(choice: planner.Choice, site: str) -> str:
-        if is_leased:  # a read ends at the nearest voter, wherever the leader is
-            return min(choice.replicas, key=lambda voter: matrix.between_us(site, voter))
-        return choice.via[site]
-
     return {
         each.leader: Placement(
             voters=each.replicas,
-            via={site: via(each, site) for site in shares},
+            via={site: each.via[site] for site in shares},
             weights=shares,
-            is_leased=is_leased,
+            holders=each.mix.holders,
             commit_quorum=quorum,
         )
         for each in choices
     }
+
+
+def _model(spec: ProtocolSpec) -> str:
+    """Return the protocol to plan for. One without a model of its latency is placed like Raft or EPaxos."""
+    return (spec if spec.latency else RAFT if spec.has_leader else EPAXOS).name
+
+
+def _quorum(spec: ProtocolSpec, size: int, wanted: int | None) -> int | None:
+    """Return the wanted commit quorum if the protocol is flexible and it is below the majority. Raises ConfigError."""
+    is_smaller = spec.is_flexible and size <= MAX_REPLICAS and Plan(protocol=spec.name, quorum=wanted).options(size)
+    return wanted if is_smaller else None

@@ -69,7 +69,7 @@ def _subject(found: Findings) -> str:
 
 
 def by_site(found: Findings, load: str, kind: str = "writes") -> Chart:
-    """Return the median of each system at each site, with the optimum or the figures of the plan."""
+    """Return the median of each system at each site, with the optimum or the medians of the plan."""
     cells = found.loads[load]
     names = {site: f"{site}\n{100 * share:.3g} %" for site, share in found.weights.items()}
     bars = [
@@ -77,7 +77,7 @@ def by_site(found: Findings, load: str, kind: str = "writes") -> Chart:
             cell["shown"],
             [(names.get(site, site), in_ms(us)) for site, us in cell["kinds"][kind]["sites"].items()],
             doubts=[bool(doubts(cell))] * len(cell["sites"]),
-            computed=[in_ms(cell["kinds"][kind]["computed_sites"].get(site)) for site in names],
+            computed=[in_ms(cell["kinds"][kind]["computed_medians"].get(site)) for site in names],
         )
         for cell in cells
     ]

@@ -36,7 +36,9 @@ def changes(old: Result, new: Result) -> list[dict[str, Any]]:
 
 def _settings(result: Result) -> dict[str, Any]:
     chosen = result.get("options", result.get("load"))
-    return {"backend": result.get("backend")} | (chosen if isinstance(chosen, dict) else {})
+    return {"backend": result.get("backend"), "sites": result.get("sites")} | (
+        chosen if isinstance(chosen, dict) else {}
+    )
 
 
 def _other_settings(old: Result, new: Result) -> Iterator[str]:

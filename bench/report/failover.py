@@ -23,6 +23,7 @@ _OVER_SEEDS: Final = {
     "longest gap:\nbefore": ("other", "before_us"),
     "longest gap:\nwhile dead": ("other", "down_us"),
     "longest gap:\nafter the return": ("other", "back_us"),
+    "longest gap:\nin the catch-up": ("other", "catch_up_us"),
 }
 """The title of a column -> the kind of key, and the field of `Gap`."""
 
@@ -61,7 +62,7 @@ def over_seeds(result: Result) -> Table:
 
 
 def _longest(gaps: Sequence[Result], kind: str, name: str) -> int | None:
-    return max((gap[name] for gap in gaps if gap["kind"] == kind and gap[name] is not None), default=None)
+    return max((gap[name] for gap in gaps if gap["kind"] == kind and gap.get(name) is not None), default=None)
 
 
 def section(result: Result) -> Iterator[str | Chart]:

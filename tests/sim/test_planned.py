@@ -7,15 +7,22 @@ import math
 import shlex
 from itertools import combinations
 from random import Random
+from statistics import fmean
 
 import pytest
 from click.testing import CliRunner
 
-from epaxos.bench.experiments.compare import EXPERIMENT, CompareOptions
+from epaxos.bench.experiments.compare import EXPERIMENT, CompareOptions, _all_systems
 from epaxos.bench.harness import places, virtual_cell
 from epaxos.bench.report import document
+from epaxos.bench.report.compare import by_site
+from epaxos.bench.report.findings import Findings
 from epaxos.cli import cli
 from epaxos.errors import ConfigError
+from epaxos.protocols.epaxos.fixed_quorum import contended
+from epaxos.topology import load
+from epaxos.topology.options import holder_sites
+from epaxos.topology.planner import Mix
 
 
 def run(*words):
@@ -81,6 +88,129 @@ def test_local_reads_and_writes_after_reads_have_computed_figures_too(words):
             assert kind["p50"] == pytest.approx(kind["computed"], rel=0.05)
 
 
+def drawn_plan(seed, folder):
+    """Return a random matrix, and the arguments of a plan for it. Coarse round trips in every third one make ties."""
+    rng, path = Random(seed), folder / f"{seed}.csv"
+    at = {
+        f"r{number}": (rng.uniform(0, 200), rng.uniform(0, 120)) for number in rng.sample(range(99), rng.randint(4, 6))
+    }
+    step = 0.1 if seed % 3 else 40
+    links = ((a, b, 30 + math.dist(at[a], at[b]) * rng.uniform(1, 1.5)) for a, b in combinations(at, 2))
+    path.write_text("\n".join(f"{a},{b},{step * round(ms / step):.1f}" for a, b, ms in links))
+    clients = ",".join(f"{site}={rng.randint(1, 9)}" for site in rng.sample(list(at), rng.randint(1, len(at))))
+    sizes = ",".join(map(str, rng.sample(range(3, len(at) + 1), rng.randint(1, 2))))
+    holders = rng.choice([None, "all", ",".join(rng.sample(list(at), 2))])
+    words = [str(path), "--clients", clients, "--replicas", sizes, "--conflict", rng.choice("0002")]
+    words += ["--protocols", rng.choice(["epaxos,raft", "epaxos,raft,paxos"])]
+    return load(str(path)), words + ["--local-reads", holders] * bool(holders)
+
+
+def by_hand_us(matrix, weights, mix, voters, leader, quorum):
+    """Return the mean latency of one placement, without the planner. There are at most six voters."""
+    rtt, majority = matrix.between_us, len(voters) // 2 + 1
+    holders = [each for each in voters if each in mix.holders]
+    hot_us = dict(zip(voters, contended(matrix.only(voters).rtt_us)[1], strict=True)) if leader is None else {}
+
+    def through(via):
+        proposer = leader or via
+        commit = rtt(via, proposer) + sorted(rtt(proposer, each) for each in voters)[(quorum or majority) - 1]
+        seen = max(((rtt(via, proposer) + rtt(proposer, each) + rtt(each, via)) / 2 for each in holders), default=0)
+        write = (1 - mix.conflict) * max(commit, seen) + mix.conflict * max(hot_us.get(via, commit), seen)
+        return (1 - mix.read_share) * write + mix.read_share * commit * (via not in holders)
+
+    def client(site):
+        usable = [each for each in voters if each == leader or rtt(site, each) == min(rtt(site, at) for at in voters)]
+        return min(rtt(site, via) + through(via) for via in usable)
+
+    return fmean(map(client, weights), weights.values())
+
+
+def least_us(matrix, weights, mix, size, has_leader, quorum=None):
+    return min(
+        by_hand_us(matrix, weights, mix, voters, leader, quorum)
+        for voters in combinations(matrix.sites, size)
+        for leader in (voters if has_leader else [None])
+    )
+
+
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.slow)], ids=str)
+def test_plan_and_compare_choose_no_placement_that_another_one_beats(seeds, tmp_path):
+    for seed in seeds:
+        matrix, words = drawn_plan(seed, tmp_path)
+        planned = json.loads(run("plan", *words, "--json"))
+        holders = holder_sites(matrix, words[-1]) if "--local-reads" in words else ()
+        weights, mix = planned["clients"], Mix(planned["conflict"], 0.5 * bool(holders), holders)
+        for each in planned["choices"]:
+            voters, leader, quorum = each["replicas"], each["leader"], each["commit_quorum"]
+            assert each["mix_us"] == pytest.approx(by_hand_us(matrix, weights, mix, voters, leader, quorum))
+            assert each["mix_us"] == pytest.approx(least_us(matrix, weights, mix, len(voters), leader, quorum))
+        options = CompareOptions(replicas=("3", "4"), weights=tuple(weights.items()), leaders=("best",))
+        mix = Mix(Random(seed).choice([0, 0.25, 1]), Random(seed).choice([0, 0.3, 0.95, 1]), holders)
+        for _, leader, placement in _all_systems(options, matrix, mix):
+            best_us = min(least_us(matrix, weights, mix, size, leader) for size in (3, 4))
+            assert by_hand_us(matrix, weights, mix, placement.voters, leader, None) == pytest.approx(best_us)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_the_printed_command_measures_the_best_row_of_each_protocol_with_its_leases(seed, tmp_path):
+    choices, cells = measure(drawn_plan(seed, tmp_path)[1], "--seconds", "4")
+    assert {cell["protocol"] for cell in cells} == {each["protocol"] for each in choices}
+    for cell in cells:
+        best = next(each for each in choices if each["protocol"] == cell["protocol"])
+        assert [cell[name] for name in ("voters", "leader", "commit_quorum")] == [
+            best[name] for name in ("replicas", "leader", "commit_quorum")
+        ]
+        leased = best.get("local_reads", {"holders": [], "mean_write_us": best["mean_us"]})
+        assert cell["holders"] == leased["holders"]
+        for kind, found in cell["kinds"].items():
+            wanted_us = leased[f"mean_{kind[:-1]}_us"]
+            assert found["computed"] == pytest.approx(wanted_us)
+            if kind == "reads" and cell["leader"] and cell["holders"] and cell["leader"] not in cell["holders"]:
+                assert found["mean"] >= 0.95 * wanted_us  # they queue after leased writes, which the plan says it omits
+            else:
+                assert found["mean"] == pytest.approx(wanted_us, rel=0.05, abs=2_000 * (kind == "reads"))
+
+
+def test_the_printed_command_has_the_number_of_voters_of_each_protocol():
+    planned = json.loads(run("plan", "gryff5", "--json"))
+    sizes = {each["protocol"]: len(each["replicas"]) for each in reversed(planned["choices"])}
+    assert sizes == {"epaxos": 5, "raft": 3} and "--replicas 3,5 " in planned["command"]
+
+
+def test_compare_places_the_voters_anew_for_each_load_and_for_a_named_leader():
+    words = "--replicas 3 --protocols raft --seconds 1 --rate 0.2 --local-reads --conflicts none --zipf-keys 5"
+    writing, reading = compare(f"{words} --workload ycsb-a,ycsb-c")["cells"]
+    assert (writing["name"], reading["name"]) == ("ycsb-a", "ycsb-c") and writing["voters"] != reading["voters"]
+    (cell,) = compare("--replicas 3 --clients CA --protocols raft --leaders IR --seconds 1 --rate 0.2")["cells"]
+    assert (cell["leader"], cell["voters"]) == ("IR", ["CA", "VA", "IR"])
+
+
+def test_a_chart_of_medians_marks_the_computed_median():
+    found = Findings(compare("--replicas 5 --clients JP --protocols epaxos --conflicts 25 --seconds 1"))
+    (bars,), writes = by_site(found, "25 % conflicts").series, found.cells[0]["kinds"]["writes"]
+    assert list(bars.computed) == [121] and writes["computed_sites"]["JP"] > 130_000
+
+
+def test_results_on_other_sites_of_one_matrix_are_not_called_different_matrices():
+    short = "--protocols raft --seconds 1 --rate 0.2 --links 'IR-JP cut, loss=0%'"  # at first neither site is used
+    results = [compare(f"{short} {more}") for more in ("--replicas 1 --clients CA", "--replicas 3", "--sites JP,IR,VA")]
+    assert not list(document.differences(results))
+    edited = results[2] | {"rtt_us": [[2 * us for us in row] for row in results[2]["rtt_us"]]}
+    assert "different matrices" in next(document.differences([results[1], edited]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["epaxos", "raft", "vr"])
+@pytest.mark.parametrize("words", ["--sites CA,VA,IR --links delay=1500ms", "--matrix {}", "--matrix {} --local-reads"])
+def test_compare_measures_only_once_a_cluster_on_long_links_serves(protocol, words, tmp_path):
+    (tmp_path / "far.csv").write_text("CA,VA,3000\nCA,IR,3000\nVA,IR,3000\n")
+    words = words.format(tmp_path / "far.csv")
+    (cell,) = compare(f"--protocols {protocol} --leaders VA --seconds 20 --rate 0.1 {words}")["cells"]
+    assert not cell["was_deposed"] and not any(each["failed"] for each in cell["sites"].values())
+    assert cell["pooled_cdf_us"][-1] < 7_000_000  # two round trips, and none for an election
+
+
 def test_the_conditions_of_links_hold_for_distant_clients_too():
     words = "--protocols raft --replicas CA --clients CA,VA,JP --seconds 1 --links 'CA>VA cut, JP>CA delay=100ms'"
     (cell,) = compare(words)["cells"]
@@ -100,7 +230,8 @@ def test_without_a_lab_distant_clients_are_simulated(monkeypatch):
     [
         ("--replicas 6", "1 to 5 can be placed"),
         ("--replicas 0 --protocols paxos", "1 to 5 can be placed"),
-        ("--replicas 3,5", "one number of voters"),
+        ("--replicas 3,6", "1 to 5 can be placed"),
+        ("--replicas 3 --local-reads CA,IE", "no site 'IE'"),
         ("--replicas CA,VA,IE", "no site 'IE'"),
         ("--replicas CA,CA,VA", "'CA' is there twice"),
         ("--replicas CA,VA,IR --leaders JP", "the voters of raft are CA, VA, IR"),

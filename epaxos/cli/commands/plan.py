@@ -41,7 +41,7 @@ from epaxos.terminal.console import EXIT_DONE, Console
     "--local-reads",
     "holders",
     metavar="all|SITE,…",
-    help="Also compute the reads and writes of keys that the replicas at these sites read locally.",
+    help="Plan for keys that the voters at these sites read locally, with as many reads as writes.",
 )
 @json_option
 def plan(matrix: str, clients: str, sizes: str, as_json: bool, **chosen: Any) -> int:

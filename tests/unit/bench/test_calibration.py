@@ -17,7 +17,7 @@ from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.comparison import Comparison, Seen, summed
 from epaxos.bench.load.open_loop import OpenLoop, Site
 from epaxos.bench.load.pipelined import Pipelines
-from epaxos.bench.load.placement import planned
+from epaxos.bench.load.placement import best_voters, planned
 from epaxos.bench.load.schedule import Kind
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import CellLoad
@@ -27,6 +27,7 @@ from epaxos.bench.report.document import page
 from epaxos.bench.report.findings import Findings
 from epaxos.protocols.registry import spec_of
 from epaxos.topology import load as load_matrix
+from epaxos.topology.planner import WRITES
 from tests.support.load import BEGINS_S, Server
 
 MATRIX = load_matrix("gryff5", ["CA", "VA", "IR"])
@@ -63,8 +64,8 @@ def run(request):
     """Return the result file, (system, kind) -> site -> the true latencies, and the weights."""
     weights, rng, cells, truths = request.param, Random(1), [], {}
     for more_ms, (name, leader) in zip((0, 100), SYSTEMS.items(), strict=True):
-        options = {"conflict": 0, "is_leased": False, "quorum": None}
-        placement = weights and planned(MATRIX, spec_of(name), 3, weights, **options)[leader]
+        voters = weights and best_voters(MATRIX, spec_of(name), [3], weights, WRITES, quorum=None)
+        placement = weights and planned(MATRIX, spec_of(name), voters, weights, WRITES, quorum=None)[leader]
         seen = {}
         for at, (site, plan) in enumerate(LOAD.schedule(MATRIX.sites, placement and placement.weights).items()):
             tally, truth = served(plan, more_ms + 30 * at, rng)

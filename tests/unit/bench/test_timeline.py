@@ -10,6 +10,8 @@ import pytest
 
 from epaxos.bench.experiments.failover import FailoverOptions, FailoverResult, who_dies
 from epaxos.bench.harness.timeline import (
+    BACK,
+    DEAD,
     OTHER,
     SHARED,
     Answer,
@@ -59,23 +61,30 @@ def test_what_each_surviving_site_noticed() -> None:
     assert {site for site, _ in found} == {"CA", "VA", "IR", "JP"}
     other, shared = found["CA", OTHER], found["CA", SHARED]
     assert (other.before_us, other.down_us, other.back_us, other.wait_us, other.unanswered) == (100, 100, 100, 50, 1)
-    assert other.within_rtt and other.spacing_us == 100
+    assert other.is_within_rtt(DEAD) and other.spacing_us == 100
     assert (shared.down_us, shared.back_us, shared.wait_before_us, shared.wait_us) == (600, 1_600, 500, None)
     assert found["JP", OTHER].down_us == 1_000 and found["JP", OTHER].wait_us is None
 
 
-def test_answers_have_to_keep_coming_while_a_site_is_dead_and_while_it_returns() -> None:
-    outage = Outage(site="OR", killed_us=1_000_000, restarted_us=2_000_000, serving_us=2_500_000, until_us=3_000_000)
-
-    def within_rtt(silent_us: range) -> bool:
-        at_us = [at for at in range(0, 3_000_000, 10_000) if at not in silent_us]
-        found = gaps(MATRIX, outage, {("CA", OTHER): [Answer(at, 0) for at in at_us]}, {}, quiet_us=1_000_000)
-        return next(gap.within_rtt for gap in found if (gap.site, gap.kind) == ("CA", OTHER))
-
-    assert within_rtt(range(1_500_000, 1_600_000))
-    assert within_rtt(range(500_000, 700_000)), "nobody had died"
-    assert not within_rtt(range(1_500_000, 1_620_000))
-    assert not within_rtt(range(2_500_000, 2_620_000))
+@pytest.mark.parametrize(
+    ("silent_us", "verdicts", "catch_up_us"),
+    [
+        (range(1_500_000, 1_600_000), (True, True), 10_000),
+        (range(500_000, 700_000), (True, True), 10_000),
+        (range(1_500_000, 1_620_000), (False, True), 10_000),
+        (range(2_100_000, 2_220_000), (True, False), 10_000),
+        (range(2_500_000, 2_620_000), (True, False), 130_000),
+    ],
+    ids=["short", "before the kill", "while dead", "while it starts", "while it catches up"],
+)
+def test_gaps_are_judged_apart_while_a_site_is_dead_and_after_its_restart(
+    silent_us: range, verdicts: tuple[bool, bool], catch_up_us: int
+) -> None:
+    times_us = {"killed_us": 1_000_000, "restarted_us": 2_000_000, "linked_us": 2_400_000, "serving_us": 2_500_000}
+    outage, every_us = Outage(site="OR", until_us=3_000_000, **times_us), range(0, 3_000_000, 10_000)
+    answers = {("CA", OTHER): [Answer(at, 0) for at in every_us if at not in silent_us]}
+    gap = gaps(MATRIX, outage, answers, {("CA", OTHER): every_us}, quiet_us=1_000_000)[0]
+    assert ((gap.is_within_rtt(DEAD), gap.is_within_rtt(BACK)), gap.catch_up_us) == (verdicts, catch_up_us)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +98,7 @@ def test_a_pause_of_the_load_is_no_verdict(every_us: int, silent_us: int, answer
     found = gaps(MATRIX, outage, answers, due, quiet_us=1_000_000)
     run = SimpleNamespace(protocol="epaxos", seed=1, outages=[outage], gaps=[found])
     result = FailoverResult(matrix="m", backend="virtual", load={}, sites=MATRIX.sites, bucket_us=1, timelines=[run])
-    assert result.kept_answering is answer
+    assert result.kept_answering(DEAD) is answer
 
 
 def test_buckets_count_replies_when_they_come_and_waits_when_they_are_due() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from click.testing import CliRunner
 from epaxos.cli import cli
 from epaxos.errors import ConfigError
 from epaxos.topology import bounds, load
-from epaxos.topology.planner import advice, plan
+from epaxos.topology.planner import Mix, advice, plan
 from epaxos.topology.read_replicas import place
 
 GRYFF = load("gryff5")
@@ -40,7 +41,7 @@ def test_the_best_placement_is_the_best_of_all() -> None:
 
 
 def test_conflicts_cost_a_round_trip_to_the_core_and_raft_nothing() -> None:
-    calm, rough = (plan(GRYFF, dict.fromkeys(GRYFF.sites, 1.0), sizes=[5], conflict=share) for share in (0.0, 0.5))
+    calm, rough = (plan(GRYFF, dict.fromkeys(GRYFF.sites, 1.0), sizes=[5], mix=Mix(share)) for share in (0.0, 0.5))
     of = {(choice.protocol, share): choice for share, all_ in (("calm", calm), ("rough", rough)) for choice in all_}
     assert of["raft", "calm"] == of["raft", "rough"]
     for site in GRYFF.sites:
@@ -70,6 +71,18 @@ def test_the_order_of_many_sites_does_not_matter(tmp_path: Path) -> None:
     assert "a better placement may exist" in CliRunner().invoke(cli, line).output
 
 
+@pytest.mark.parametrize("clients", [("CA",), ("CA", "VA", "OR"), ("JP", "OR")], ids="-".join)
+def test_plan_breaks_no_tie_by_the_names_of_the_sites(clients: tuple[str, ...]) -> None:
+    """A voter that no quorum waits for may be anywhere, and so may the leader of clients between two sites."""
+    backwards = {site: f"{9 - sorted(GRYFF.sites).index(site)}{site}" for site in GRYFF.sites}
+    renamed = replace(GRYFF, sites=tuple(backwards.values()))
+    ours = plan(GRYFF, dict.fromkeys(clients, 1.0), sizes=[2, 3, 4])
+    theirs = plan(renamed, {backwards[site]: 1.0 for site in clients}, sizes=[2, 3, 4])
+    assert [([*map(backwards.get, each.replicas)], backwards.get(each.leader or "")) for each in ours] == [
+        ([*each.replicas], each.leader) for each in theirs
+    ]
+
+
 @pytest.mark.parametrize("size", [3, 5, 9])
 def test_the_local_search_comes_close_to_trying_all(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     matrix, weights = load("gcp13"), {"JP": 2.0, "DE": 1.0, "BR": 1.0, "OR": 3.0}
@@ -94,7 +107,7 @@ def test_what_cannot_be_planned_is_refused(
     weights: dict[str, float], sizes: list[int], conflict: float, why: str
 ) -> None:
     with pytest.raises(ConfigError, match=why):
-        plan(GRYFF, weights, sizes=sizes, conflict=conflict)
+        plan(GRYFF, weights, sizes=sizes, mix=Mix(conflict))
 
 
 def test_the_command_prints_a_table_and_advice() -> None:

@@ -1,0 +1,31 @@
+"""Decides when a cluster serves, so that a measurement can begin: after its start, and after a change of its links.
+
+Elections and the first commits take round trips, so the times here are multiples of the longest round trip.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+STEADY_ROUND_TRIPS: Final = 4
+"""The cluster must keep its leader this long. By then replicas have measured their links, and it has committed."""
+WARMUP_US: Final = 3_000_000
+"""The warm-up of a load counts towards that time, so a cluster on usual links needs no further wait."""
+PATIENCE_ROUND_TRIPS: Final = 40
+"""Enough for an election, and for the transfer to the preferred leader. A cluster with a cut link may never settle."""
+
+
+class Settling:
+    """One wait for a cluster. It gives up after `within_us` or `PATIENCE_ROUND_TRIPS`, whichever is longer."""
+
+    def __init__(self, longest_rtt_us: int, now_us: int, within_us: int = 0) -> None:
+        self._steady_us = STEADY_ROUND_TRIPS * longest_rtt_us - WARMUP_US
+        self._until_us = now_us + max(within_us, PATIENCE_ROUND_TRIPS * longest_rtt_us)
+        self._reign: object = None
+        self._since_us = now_us
+
+    def is_over(self, now_us: int, reign: object) -> bool:
+        """True if the wait is over. `reign` changes with each election, and is None while some replica cannot serve."""
+        if reign != self._reign:
+            self._reign, self._since_us = reign, now_us
+        return now_us >= self._until_us or (reign is not None and now_us - self._since_us >= self._steady_us)
