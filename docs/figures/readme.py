@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from statistics import median
 from typing import Final
 
 from docs.figures.tables import Pieces, name_of, whole_ms
-from docs.figures.verdicts import longest_waits
 from epaxos.bench.harness import etcd
+from epaxos.bench.report.faults import WAITS, waits_by_victim
 from epaxos.bench.report.findings import Findings, Table, doubts
 from epaxos.bench.report.plain import Result
 from epaxos.terminal.tables import ABSENT, ms
@@ -42,17 +43,20 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
 
 def death(faults: Result) -> Pieces:
     """Yield the longest waits on a hot key after a site has died, by the role of that site."""
-    leader, member, outsider = (
-        next(each for each in longest_waits(faults, "death", role) if each.figure == "hot key")
-        for role in ("leader, member", "follower, member", "follower, outsider")
-    )
+    options = faults["options"]
+
+    def wait(system: str, *roles: str) -> str:
+        runs = [run for run in faults["runs"] if run["load"] == "death" and run["role"] in roles]
+        return whole_ms(max(map(median, waits_by_victim(runs, system, WAITS["hot key"]))))
+
+    leader, member, outsider = "leader, member", "follower, member", "follower, outsider"
     yield (
-        f"When a site dies, a hot key waits up to {whole_ms(outsider.ours)} ms, or"
-        f" {whole_ms(max(member.ours, leader.ours))} ms if that site is in"
-        " [the fixed quorum](docs/explanation/hot-keys.md)."
-        f" Under Raft it waits {whole_ms(max(member.raft, outsider.raft))} ms for a dead follower, and"
-        f" {whole_ms(leader.raft)} ms for a dead leader (simulated, {faults['options']['rate_per_s']:g} commands/s"
-        " a site)."
+        f"When a site dies, the longest wait on a hot key is {wait('epaxos', outsider)} ms, or"
+        f" {wait('epaxos', leader, member)} ms if that site is in [the fixed quorum](docs/explanation/hot-keys.md)."
+        f" Under Raft it is {wait('raft', member, outsider)} ms for a dead follower, and {wait('raft', leader)} ms for"
+        f" a dead leader, or {wait('raft-tuned', leader)} ms with the shortest election timeout. These are medians of"
+        f" {options['seeds']} simulated runs at {options['rate_per_s']:g} commands/s a site;"
+        " [the worst runs](docs/reference/results.md#faults) take longer."
     )
 
 

@@ -86,7 +86,7 @@ def paper(results: Sequence[Result]) -> tuple[Table, str]:
     rows = [[" ".join(each["sites"]), PAPER_MS[len(each["sites"])], *map(spread, each["cells"])] for each in results]
     load = results[0]["load"]
     return Table(["sites", "the paper", *(f"`{cell['protocol']}`" for cell in results[0]["cells"])], rows, 1), (
-        "The lowest and the highest median of a site, and the mean of all. Each site sends"
+        "The lowest and the highest median of a site, and in brackets the mean over all sites. Each site sends"
         f" {load['clients'] * load['rate_per_s']:g} commands/s, for {load['seeds']} × {load['seconds']:g} s."
     )
 
@@ -98,8 +98,8 @@ def agreement(real: Result, virtual: Result) -> Pieces:
     equal = [abs(ours[name][at] - us) <= _slack_us(us) for name in simulated for at, us in simulated[name].items()]
     yield (
         f"Two checks compare the medians of single sites, with a tolerance of {100 * VERDICT_TOLERANCE:g} % +"
-        f" {whole_ms(VERDICT_SLACK_US)} ms. Our Raft is no slower than etcd in {sum(fair)} of {len(fair)}. The same"
-        f" runs in virtual time agree with the real ones in {sum(equal)} of {len(equal)}."
+        f" {whole_ms(VERDICT_SLACK_US)} ms. Our Raft is no slower than etcd in {sum(fair)} of {len(fair)} medians."
+        f" Virtual time agrees with the real runs in {sum(equal)} of {len(equal)} medians."
     )
 
 
@@ -131,7 +131,7 @@ def hot_keys(result: Result) -> Pieces:
     yield Table(["matrix", "load", *(f"{name_of(system)}, p50 / p99" for system in options["systems"])], rows, 2)
     yield (
         f"{options['rate_per_s']:g} commands/s at each site, for {options['seeds']} × {options['seconds']:g} s."
-        " Here p99 is that of the worst site."
+        " Here p99 is the worst site's."
     )
 
 
@@ -174,7 +174,7 @@ def _closed_note(result: Result) -> str:
     spread = max(abs(run["per_s"] / row["median"]["per_s"] - 1) for row in result["rows"] for run in row["runs"])
     return (
         f"Closed loop, with {errors} errors. Each figure is the median of {result['options']['runs']} runs, with the"
-        f" systems in turn. The rate of a single run was up to {100 * spread:.0f} % away from it."
+        f" systems in turn. The rate of a single run was up to {100 * spread:.0f} % away from that median."
     )
 
 

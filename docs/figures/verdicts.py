@@ -49,7 +49,7 @@ class Finding(NamedTuple):
     def text(self) -> str:
         """Return the figure, with the factor by which the winner leads."""
         low, high = sorted((self.ours, self.raft))
-        side = (" ahead" if self.ours < self.raft else " behind") * (self.verdict == "undecided")
+        side = (" faster" if self.ours < self.raft else " slower") * (self.verdict == "undecided")
         return self.figure if self.verdict == "tie" else f"{self.figure} ({high / low:.2f}×{side})"
 
 
@@ -80,7 +80,7 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "A burst on narrow links", "lossy-networks", _duel(results["burst"], "writes")
     for load, fault in _FAULTS.items():
         for role, victim in _ROLES.items():
-            yield f"{victim} {fault}", "faults", longest_waits(results["faults"], load, role)
+            yield f"{victim} {fault}", "faults", _longest_waits(results["faults"], load, role)
     yield "Writes on one machine", "throughput", _throughput(results["peers"])
 
 
@@ -107,7 +107,7 @@ def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:
             yield of_runs(figure, [cell["epaxos"][metric]], [cell["raft"][metric]])
 
 
-def longest_waits(result: Result, load: str, role: str) -> Iterator[Finding]:
+def _longest_waits(result: Result, load: str, role: str) -> Iterator[Finding]:
     """Yield the longest waits under the worst victim of a role. Raft has the better of its two timeouts."""
     runs = [run for run in result["runs"] if (run["load"], run["role"]) == (load, role)]
 

@@ -41,7 +41,7 @@ def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
     [
         ([100, 110, 120], [200, 220, 240], "wait (2.00×)", "faster"),
         ([200, 220, 240], [100, 110, 120], "wait (2.00×)", "slower"),
-        ([100, 110, 210], [200, 220, 240], "wait (2.00× ahead)", "undecided"),
+        ([100, 110, 210], [200, 220, 240], "wait (2.00× faster)", "undecided"),
         ([90, 100, 110], [50, 102, 300], "wait", "tie"),
         ([100], [102], "wait", "tie"),
     ],
