@@ -11,6 +11,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from epaxos.sqlite.schema import NO_ROWID
+
 RANDOM_BYTES_MAX: Final = 1 << 20
 _NOW_AT: Final = {
     **dict.fromkeys(("date", "time", "datetime", "julianday", "unixepoch"), (0,)),
@@ -44,12 +46,18 @@ class Functions:
         self.seed = b""
         self.draws = 0
         self.has_told_time = False
+        self.first_rowid = 0
+        """What `last_insert_rowid()` gives until the command has inserted a row."""
+        self.is_asking = False
+        """True during the statement of `inserted_rowid`, which an interrupt would turn into an ordinary error."""
+        self._db = db
         self._refuse = refuse
         self._is_stored = is_stored
         self._plain = sqlite3.connect(":memory:", check_same_thread=False)
         """Has SQLite's own functions."""
         db.create_function("random", 0, lambda: int.from_bytes(self._draw(8), signed=True))
         db.create_function("randomblob", 1, lambda size: self._draw(self._value("max(1, CAST(? AS INT))", size or 0)))
+        db.create_function("last_insert_rowid", 0, self._last_rowid)
         for keyword, name in _KEYWORDS.items():
             db.create_function(keyword, 0, partial(self._keyword, name))
         for name, count in self._plain.execute("SELECT DISTINCT name, max(narg, -1) FROM pragma_function_list"):
@@ -61,6 +69,19 @@ class Functions:
     def begin(self, time_ms: int, seed: bytes) -> None:
         """Take the values of the next command."""
         self.time_ms, self.seed, self.draws, self.has_told_time = time_ms, seed, 0, False
+        self.first_rowid = 0
+
+    def inserted_rowid(self) -> int | None:
+        """Return the rowid that SQLite has inserted last, or None after `File.forget_last_rowid`."""
+        self.is_asking = True
+        try:
+            rowid = self._db.execute("SELECT 1 WHERE 0").lastrowid  # Python tells it only after a statement
+        finally:
+            self.is_asking = False
+        return None if rowid == NO_ROWID else rowid
+
+    def _last_rowid(self) -> int:
+        return self.first_rowid if (rowid := self.inserted_rowid()) is None else rowid
 
     def close(self) -> None:
         """Release the second connection."""

@@ -28,6 +28,7 @@ def main(file, name, data, near=None):
         opened = epaxos.connect(epaxos.SqliteMachine, file, near, timeout_s=120)
     with opened as replica:
         db, answers, has_ended = replica if near else epaxos.sql(replica), {}, threading.Event()
+        other = type(db)(db._run)  # a handle whose last rowid the load does not change
         load = threading.Thread(target=insert, args=(db, answers, has_ended), daemon=True)
         for line in sys.stdin:
             print(repr(eval(line, locals())), flush=True)

@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import random
 import sqlite3
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import replace
@@ -10,13 +12,16 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.sqlite import dry_runs
 from epaxos.sqlite.caller import CALLERS
+from epaxos.sqlite.commands import CHECKED_WRITE, KEY, WRITE, call_of
 from epaxos.sqlite.statements import Statements
 from tests.support.cluster import cut_off, running, until
+from tests.support.sql import STALE_WORDS, command
 
 JOB = """CREATE TABLE job (
     id INTEGER PRIMARY KEY AUTOINCREMENT, what UNIQUE, at DEFAULT CURRENT_TIMESTAMP, dice DEFAULT (random()))"""
@@ -88,7 +93,8 @@ async def test_writes_take_effect_once_and_alike_through_cuts_snapshots_and_rest
 
 @pytest.mark.trio
 async def test_a_new_cluster_writes_under_the_newest_rules(autojump_clock, make_config):
-    async with three(make_config(3)) as (_, handles):
+    async with three(make_config(3)) as (cluster, handles):
+        assert (await anext(cluster.replicas["CA"].log())).payload.startswith(CHECKED_WRITE)
         await handles["CA"].execute("PRAGMA user_version = 2")
         assert await handles["VA"].query("SELECT * FROM pragma_user_version") == [(2,)]
 
@@ -199,6 +205,83 @@ async def test_a_mistake_stops_no_read_replica_with_an_older_sqlite(autojump_clo
         assert await epaxos.until(epaxos.sql(cluster.replicas["SG"]).query, "SELECT what FROM job", stale=True)
 
 
+@pytest.mark.trio
+async def test_two_writes_in_flight_that_meet_malformed_stop_no_replica(autojump_clock, make_config):
+    async def store_hits():
+        with pytest.raises(epaxos.Refused, match="its file is intact"):
+            await db.execute("INSERT INTO job (what) SELECT rowid FROM search('milk') ORDER BY rank")
+
+    async with three(make_config(3)) as (cluster, handles):
+        await (db := handles["CA"]).transaction(STALE_WORDS)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(db.execute, "DELETE FROM note WHERE id = 1")
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(store_hits)
+        assert await handles["IR"].execute(ADD, ["mail"]) == [(1,)] and not cluster.failures
+
+
+@pytest.mark.trio
+async def test_last_insert_rowid_is_that_of_plain_sqlite_around_the_rowid_0(autojump_clock, make_config):
+    schema = [
+        *("CREATE TABLE t (id INTEGER PRIMARY KEY ON CONFLICT REPLACE, a)", "CREATE TABLE seen (a)"),
+        "CREATE TABLE named (a DEFAULT (last_insert_rowid()), b, PRIMARY KEY (a, b) ON CONFLICT IGNORE) WITHOUT ROWID",
+        "CREATE TRIGGER r AFTER UPDATE ON t BEGIN INSERT INTO seen VALUES (last_insert_rowid()); END",
+    ]
+    texts = [
+        *(f"INSERT INTO t (a, id) VALUES (last_insert_rowid(), {id_})" for id_ in (0, "1 - 1", 7, 8)),
+        *("INSERT INTO named VALUES (last_insert_rowid(), 0)", "INSERT INTO named (b) VALUES (0) RETURNING a"),
+        *("INSERT INTO t VALUES (0, 0) ON CONFLICT (id) DO UPDATE SET a = 0", "SELECT last_insert_rowid()"),
+    ]
+    rng = random.Random(1)
+    async with three(make_config(3)) as (_, handles):
+        with closing(sqlite3.connect(":memory:")) as plain:
+            plain.executescript(";".join(schema))
+            await (db := handles["CA"]).transaction(schema)
+            for _ in range(40):
+                call = rng.choices(texts, k=rng.randrange(1, 4))
+                assert await db.transaction(call) == [plain.execute(sql).fetchall() for sql in call], call
+                assert await db.query(texts[-1]) == plain.execute(texts[-1]).fetchall(), call
+            for sql in ("SELECT * FROM t", "SELECT * FROM seen", "SELECT * FROM named"):
+                assert await db.query(sql) == plain.execute(sql).fetchall()
+        added = await db.transaction(["INSERT INTO t (id) VALUES (9)"] * 2)
+        assert [rows.lastrowid for rows in (*added, await db.execute(texts[4]))] == [9, 9, 0]
+
+
+@pytest.mark.trio
+async def test_carried_rowid_waits_for_a_replica_that_has_missed_the_end_of_the_upgrade(
+    autojump_clock, make_config, monkeypatch
+):
+    async with three(make_config(3)) as (cluster, _):
+        db = epaxos.sql(cluster.replicas["CA"], timeout_s=2)
+        await db.execute(ADD, ["mail"])
+        monkeypatch.setattr(epaxos.Replica, "cluster_version", 7)
+        with pytest.raises(epaxos.Rejected, match="upgrade is finished"):
+            await db.execute("INSERT INTO job (what) VALUES (last_insert_rowid())")
+
+
+@pytest.mark.trio
+async def test_stale_queries_take_no_turn_and_count_in_the_status(autojump_clock, make_config, monkeypatch):
+    async with three(make_config(3)) as (cluster, handles):
+        replica, ask = cluster.replicas["CA"], partial(handles["CA"].query, "SELECT count(*) FROM job", stale=True)
+        await ask()
+        before = replica.status()["unlogged_reads"]
+        with monkeypatch.context() as patch:
+            patch.setattr(replica.dispatcher, "read_here", None)
+            assert [await ask() for _ in range(10)] == [[(0,)]] * 10
+        assert replica.status()["unlogged_reads"] == before + 10
+        for _ in range(300):
+            await trio.sleep(0.5)
+            await ask()
+        assert replica.status()["state_age_ms"] < 3_000
+
+
+class Dated(epaxos.Replicated):
+    @epaxos.writes
+    def stamp(self) -> int:
+        warnings.warn("deprecated", DeprecationWarning, stacklevel=1)
+        return 1
+
+
 # -- real replicas
 
 
@@ -283,6 +366,29 @@ def test_a_mistaken_call_is_told_what_to_do(file):
         pytest.raises(epaxos.Rejected, match="takes no SQL"),
     ):
         db.query("SELECT 1")
+
+
+def test_warning_within_a_method_of_an_object_is_not_its_result(file):
+    with (
+        epaxos.replicate(Dated, file, "CA", data=file.parent / "CA") as dated,
+        warnings.catch_warnings(record=True, action="error") as shown,
+    ):
+        assert dated.stamp() == 1 and len(shown) == 1
+
+
+def test_write_passes_at_a_replica_whose_index_0_7_0_has_damaged(file):
+    """The dry run repairs the index only on its copy."""
+    with opened(file) as replica:
+        (db := epaxos.sql(replica)).transaction(
+            [
+                "CREATE TABLE page (id INTEGER PRIMARY KEY, slug UNIQUE, up REFERENCES page ON DELETE SET NULL)",
+                *("CREATE INDEX by_up ON page (up)", "INSERT INTO page VALUES (1, 'a', NULL), (2, 'b', 1)"),
+            ]
+        )
+        with pytest.raises(epaxos.Refused, match=r"^SQLite would damage an index of page"):
+            db.execute(damaging := "UPDATE OR REPLACE page SET slug = 'a' WHERE id = 2")
+        replica.propose(command(call_of([damaging]), WRITE), writes=[KEY])
+        assert db.execute("DELETE FROM page WHERE id = 2").rowcount == 1
 
 
 def test_a_reader_cannot_write(file):

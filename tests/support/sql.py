@@ -3,13 +3,16 @@
 import sqlite3
 
 import epaxos
-from epaxos.sqlite.commands import QUERY, WRITE, Head, Rows, call_of, refusal_reply, results_of, with_name
+from epaxos.sqlite.commands import CHECKED_WRITE, QUERY, Head, Rows, call_of, refusal_reply, results_of, with_name
+from tests.support.sql_grammar import NOTES
 
 TIME_MS = 1_700_000_000_000
 """2023-11-14 22:13:20"""
+STALE_WORDS = (*NOTES, "INSERT INTO note VALUES (1, 'milk'), (2, 'tea')", "REPLACE INTO note VALUES (1, 'bread')")
+"""Once note 1 is deleted, SQLite calls the file malformed in a search for milk that is ordered by rank."""
 
 
-def command(call, kind=WRITE, time_ms=TIME_MS, seed=bytes(16), version=sqlite3.sqlite_version_info[:2]):
+def command(call, kind=CHECKED_WRITE, time_ms=TIME_MS, seed=bytes(16), version=sqlite3.sqlite_version_info[:2]):
     return Head(kind, time_ms, seed, *version).pack() + call
 
 

@@ -19,7 +19,7 @@ _RULES = {
     "KEY": "ON DELETE <ACTION>|ON UPDATE <ACTION>|ON DELETE <ACTION> DEFERRABLE INITIALLY DEFERRED",
     "MORE": "|||||DEFAULT <V>|NOT NULL DEFAULT <V>|COLLATE NOCASE|CHECK (<C> IS NOT <V>)|REFERENCES <T> <KEY>",
     "COLUMN": "<TYPE> <MORE>|<TYPE> <MORE>|<TYPE> <MORE>|<TYPE> <MORE>|<TYPE> <MORE>|<TYPE> UNIQUE ON CONFLICT REPLACE",
-    "GENERATED": "||, g <TYPE> AS (<E>) STORED|, g <TYPE> AS (<E>)",
+    "GENERATED": '||, g <TYPE> AS (<E>) STORED|, g <TYPE> AS (<E>)|, g AS (a < "z") STORED',
     "REST": "a <COLUMN>, b <COLUMN>, c <COLUMN> <GENERATED>",
     "BODY": "(id INTEGER PRIMARY KEY, <REST>)|(id INTEGER PRIMARY KEY AUTOINCREMENT, <REST>)|"
     "(id <TYPE> PRIMARY KEY, <REST>)|(id <TYPE> PRIMARY KEY DEFAULT <V>, <REST>) WITHOUT ROWID|"
@@ -50,6 +50,40 @@ _RULES = {
     "CREATE TRIGGER r<I> <EVENT> BEGIN <CHANGE>; END|DROP TRIGGER r<I>|PRAGMA user_version = 3",
     "STATEMENT": "<CHANGE>|<CHANGE>|<CHANGE>|<CHANGE> RETURNING *|WITH n AS (SELECT 1) <CHANGE>|"
     "<READ>|<DEFINE>|<DEFINE>",
+    "ID": "1|2|3|4|5|6",
+    "UP": "<ID>|<ID>|<ID>|NULL",
+    "SLUG": "'a'|'b'|'c'|'A'|NULL",
+    "DEFER": "|DEFERRABLE INITIALLY DEFERRED|DEFERRABLE INITIALLY DEFERRED",
+    "CLAUSE": "||ON CONFLICT REPLACE",
+    "NODE": "node|node|node|leaf",
+    "SHAPE": "(id INTEGER PRIMARY KEY <CLAUSE>, slug UNIQUE <CLAUSE>, up REFERENCES <NODE> ON DELETE <ACTION> <DEFER>)|"
+    "(id INTEGER PRIMARY KEY, slug UNIQUE <CLAUSE>, up REFERENCES <NODE> ON DELETE SET NULL <DEFER>)|"
+    "(id PRIMARY KEY, slug, up REFERENCES <NODE> ON DELETE <ACTION> ON UPDATE <ACTION> <DEFER>, "
+    "UNIQUE (slug, up) <CLAUSE>) WITHOUT ROWID",
+    "GRAFT": "INSERT <OR> INTO <NODE> VALUES (<ID>, <SLUG>, <UP>)|REPLACE INTO <NODE> VALUES (<ID>, <SLUG>, <UP>)|"
+    "REPLACE INTO <NODE> VALUES (<ID>, NULL, <UP>)|INSERT INTO <NODE> VALUES (<ID>, NULL, <UP>)|"
+    "UPDATE OR REPLACE <NODE> SET slug = <SLUG> WHERE id = <ID>|UPDATE <OR> <NODE> SET slug = <SLUG> WHERE up > 0|"
+    "UPDATE <OR> <NODE> SET id = <ID> WHERE id = <ID>|UPDATE <OR> <NODE> SET up = <UP> WHERE id = <ID>|"
+    "INSERT INTO <NODE> VALUES (<ID>, <SLUG>, <UP>) ON CONFLICT (id) DO UPDATE SET slug = excluded.slug|"
+    "DELETE FROM <NODE> WHERE id = <ID>|SELECT id FROM <NODE> WHERE up = <ID>",
+    "WHEN": "AFTER|AFTER|BEFORE",
+    "HOW": "INSERT|UPDATE|DELETE",
+    "HOOK": "CREATE TRIGGER h<I> <WHEN> <HOW> ON <NODE> BEGIN <GRAFT>; END|DROP TRIGGER h<I>",
+    "WORD": "ant|bee|cat",
+    "NOTE": "REPLACE INTO note VALUES (<ID>, '<WORD>')|REPLACE INTO note VALUES (<ID>, '<WORD> <WORD>')|"
+    "DELETE FROM note WHERE id = <ID>|UPDATE note SET body = '<WORD>' WHERE id = <ID>|"
+    "SELECT rowid FROM search('<WORD>') ORDER BY rank|SELECT body FROM search('<WORD>')|"
+    "INSERT INTO t (a) SELECT rowid FROM search('<WORD>') ORDER BY rank LIMIT 2",
+    "SUFFIX": "content|content|docsize|stat|data",
+    "OPTION": "|, content=''|, content=t|, c=t|, columnsize=0|/* content=t */|"
+    ", tokenize=\"unicode61 tokenchars 'content=x'\"",
+    "LOOKALIKE": "CREATE TABLE g_<SUFFIX> (a)|CREATE INDEX g<I> ON g_<SUFFIX> (a)|"
+    "CREATE VIRTUAL TABLE g USING fts5(a <OPTION>)|CREATE VIRTUAL TABLE g USING fts5(a <OPTION>)|"
+    "CREATE VIRTUAL TABLE g USING fts4(a, matchinfo=fts3)|INSERT INTO g (a) VALUES ('ant')|DROP TABLE g|"
+    "ALTER TABLE g RENAME TO gone",
+    "QUOTED": 'CREATE INDEX q<I> ON <T> (<C>) WHERE <C> != "<NEW>"|CREATE INDEX q<I> ON <T> (<C> > "<NEW>")|'
+    "CREATE INDEX q<I> ON <T> (<C>) WHERE <C> = true",
+    "NAMING": "ADD <NEW> DEFAULT <V>|ADD z DEFAULT <V>|ADD true DEFAULT <V>|RENAME <C> TO <NEW>",
     "OWN": "random()|date('now')|last_insert_rowid()|changes()|(SELECT group_concat(rowid) FROM sqlite_master)|"
     "(SELECT group_concat(name) FROM sqlite_master)|(SELECT sum(rootpage) FROM sqlite_master)",
 }
@@ -82,6 +116,22 @@ _R_TREE = (
     "CREATE TRIGGER IF NOT EXISTS moved AFTER UPDATE ON t BEGIN UPDATE box SET high = 9; END",
     "UPDATE t SET a = a WHERE id = (SELECT id FROM box WHERE low < <V> LIMIT 1)",
 )
+NOTES = (
+    "CREATE TABLE note (id INTEGER PRIMARY KEY, body)",
+    "CREATE VIRTUAL TABLE search USING fts5(body, content=note, content_rowid=id)",
+    "CREATE TRIGGER added AFTER INSERT ON note BEGIN INSERT INTO search (rowid, body) VALUES (new.id, new.body); END",
+    "CREATE TRIGGER removed AFTER DELETE ON note BEGIN "
+    "INSERT INTO search (search, rowid, body) VALUES ('delete', old.id, old.body); END",
+)
+"""REPLACE fires no trigger for the old row, so the words of that row stay in the index."""
+_NODES = (
+    *("CREATE TABLE node <SHAPE>", "CREATE TABLE leaf <SHAPE>"),
+    *("CREATE INDEX node_up ON node (up)", "CREATE INDEX leaf_up ON leaf (up)"),
+)
+_WIDE = (
+    f"CREATE TABLE wide ({', '.join(f'c{number}' for number in range(2_000))})",
+    "INSERT INTO wide (rowid, c0, c1999) VALUES (<ID>, <V>, <V>)",
+)
 
 
 def grow(rng, text):
@@ -97,7 +147,44 @@ def first_statements(rng):
 
 
 def calls(rng):
-    """Yield lists of statements for ever. Many come again, so that some replicas have them prepared."""
+    """Yield lists of statements for ever. Some histories dwell on one topic, so that its rare states are reached."""
+    topic, mixed = rng.choice([None, None, _of_trees, _of_trees, _of_notes, _of_names]), _mixed(rng)
+    on_topic = mixed if topic is None else topic(rng)
+    while True:
+        yield [grow(rng, each) for each in next(on_topic if rng.random() < 0.8 else mixed)]
+
+
+def _of_trees(rng):
+    """REPLACE with deferred keys, and with keys that lead back to their own table."""
+    yield _NODES
+    while True:
+        if (draw := rng.random()) < 0.06:
+            yield ["<HOOK>"]
+        elif draw < 0.25:  # a child comes before its parent
+            child, parent = rng.sample(range(1, 12), 2)
+            yield [f"INSERT INTO node VALUES ({each}, NULL, {up})" for each, up in ((child, parent), (parent, "NULL"))]
+        else:
+            yield ["<GRAFT>"] * rng.choice([1, 1, 1, 2, 3])
+
+
+def _of_notes(rng):
+    """FTS5 with external content."""
+    yield NOTES
+    while True:
+        yield ["<NOTE>"] * rng.choice([1, 1, 2])
+
+
+def _of_names(rng):
+    """Schemas that a snapshot may get wrong."""
+    while True:
+        if (draw := rng.random()) < 0.005:
+            yield _WIDE
+        else:
+            yield ["<LOOKALIKE>"] if draw < 0.6 else ["<QUOTED>"] if draw < 0.8 else ["ALTER TABLE <T> <NAMING>"]
+
+
+def _mixed(rng):
+    """Many calls come again, so that some replicas have them prepared."""
     recent = []
     while True:
         draw, table = rng.random(), rng.choice("tuv")
@@ -115,8 +202,10 @@ def calls(rng):
             call = ["CREATE VIRTUAL TABLE IF NOT EXISTS f USING <MODULE>", *["<TEXT>"] * rng.randrange(1, 5)]
         elif draw < 0.22:
             call = ["DROP TABLE IF EXISTS own", "CREATE TABLE own AS SELECT <OWN> a", "SELECT *, <OWN> FROM own"]
+        elif draw < 0.25:
+            call = [grow(rng, "INSERT <OR> INTO <T> (a, b) VALUES (<V>, <V>)")] * 3
         elif draw < 0.4 and recent:
             call = [rng.choice(recent[-12:])]
         else:
             recent += (call := [grow(rng, "<STATEMENT>") for _ in range(rng.choice([1, 1, 1, 2, 3]))])
-        yield [grow(rng, each) for each in call]
+        yield call

@@ -84,7 +84,7 @@ async def test_a_burst_of_reads_is_answered_in_order_and_leaves_turns_to_others(
     _, stream = worker
     turns.clear()
     count = 2 * WINDOW
-    calls = [encode(("INVOKE", call_of([("SELECT ?", [n])]), SQL, "stale")) for n in range(count)]
+    calls = [encode(("INVOKE", call_of([("SELECT ?", [n])]), SQL, "read")) for n in range(count)]
     await stream.send_all(b"".join(calls) + encode(("PING",)))
     (*found, pong), _ = await replies(stream, count + 1)
     assert [Rows.of(cbor2.loads(each)[0]) for each in found] == [[(n,)] for n in range(count)] and pong == b"PONG"

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import epaxos
 from epaxos.sqlite import statements
-from epaxos.sqlite.commands import DRY_RUN, QUERY, WRITE, call_of
+from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, QUERY, call_of
 from tests.support.sql import command, write
 
 
@@ -21,7 +21,7 @@ def test_equal_statements_are_authorized_once(tmp_path, monkeypatch):
         calls.clear()
         counts = []
         for number in range(1_000):
-            for kind in (DRY_RUN, WRITE):
+            for kind in (DRY_RUN, CHECKED_WRITE):
                 machine.apply(command(call_of([("INSERT INTO t VALUES (?, 1)", [number])]), kind))
             machine.apply(command(call_of([("SELECT b FROM t WHERE rowid = ?", [number])]), QUERY))
             counts.append(len(calls))

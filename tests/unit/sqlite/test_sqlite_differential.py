@@ -15,7 +15,7 @@ from contextlib import closing
 import pytest
 
 import epaxos
-from epaxos.sqlite.commands import DRY_RUN, QUERY, WRITE, call_of
+from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, QUERY, call_of
 from tests.support.sql import TIME_MS, command, outcome, read
 
 pytestmark = pytest.mark.thorough
@@ -165,9 +165,9 @@ class History:
             self.plain.rollback()
             return f"refused: {error}"
 
-    def everywhere(self, statements, kind=WRITE, *, is_plain=True):
+    def everywhere(self, statements, kind=CHECKED_WRITE, *, is_plain=True):
         data = command(call_of(statements), kind, TIME_MS + self.rng.randrange(10**6), self.rng.randbytes(16))
-        self.log += [data] * (kind == WRITE)
+        self.log += [data] * (kind == CHECKED_WRITE)
         found = {outcome(each, data) for each in self.machines[kind == QUERY :]}
         found |= {self.plainly(statements)} if is_plain else set()
         assert len(found) == 1, statements

@@ -13,6 +13,7 @@ import sqlite3
 import sys
 import tempfile
 import time
+import warnings
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -23,12 +24,14 @@ import pytest
 
 import epaxos
 from epaxos.command import Batch
+from epaxos.errors import ConfigWarning
 from epaxos.ids import BatchNumber
 from epaxos.machines import spool
 from epaxos.machines.opaque import OpaqueMachine, opaque_command, opaque_query
 from epaxos.packing import pack_commands
 from epaxos.sqlite import snapshots, statements, wal
-from epaxos.sqlite.commands import DRY_RUN, KEY, QUERY, WRITE, Rows, call_of
+from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, KEY, QUERY, Rows, call_of
+from epaxos.sqlite.file import FOR_A_LOAD
 from epaxos.sqlite.rules import DEFINING, with_stable_default
 from tests.support.sql import command, read, results
 from tests.support.sql_grammar import calls, first_statements, grow
@@ -37,8 +40,9 @@ pytestmark = pytest.mark.thorough
 
 CALLS = 70
 ROUTES = ("log", "restart", "snapshot", "founding")
-STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near")
-"""Plain SQLite adds a column whose default no snapshot could load, and gives an R*Tree the largest rowid for 1e308."""
+STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near|has the word|inner tables|would take")
+"""Plain SQLite adds a column that no snapshot could load, gives an R*Tree the largest rowid for 1e308, and lets a
+program use the inner tables of FTS."""
 WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such table")
 """A rebuild of plain SQLite has its foreign keys off, and meets none of these."""
 
@@ -56,9 +60,8 @@ def small_thresholds(rng):
 
 def content(db):
     """Return the schema and all rows as text, which tells 1 from 1.0."""
-    mine = (
-        "name NOT REGEXP '^(_epaxos|own|sqlite_.*|.*_(config|content|data|docsize|idx|seg.*|stat|node|parent|rowid))$'"
-    )
+    inner = ".*_(config|content|data|docsize|idx|seg.*|stat|node|parent|rowid)"
+    mine = f"name NOT REGEXP '^(_epaxos|own|g|gone|wide|sqlite_.*|{inner})$'"
     db.create_function("regexp", 2, lambda pattern, name: bool(re.match(pattern, name)))
     found = {"": db.execute(f"SELECT type, name, sql FROM sqlite_master WHERE {mine}").fetchall()}
     for type_, name, sql in found[""]:
@@ -70,6 +73,31 @@ def content(db):
     with suppress(sqlite3.OperationalError):
         found[""] += db.execute("SELECT * FROM sqlite_sequence ORDER BY 1")
     return found, [db.execute(f"PRAGMA {name}").fetchone() for name in ("user_version", "application_id")]
+
+
+def everything(db):
+    """Return the schema in its order, and the stored values of all tables, inner ones too."""
+    schema = db.execute("SELECT name, type, sql FROM sqlite_master WHERE name != '_epaxos'").fetchall()
+    tables = [name for name, type_, sql in schema if type_ == "table" and "VIRTUAL TABLE" not in sql]
+    return schema, [sorted(map(repr, db.execute(f"SELECT * FROM {name}"))) for name in tables]
+
+
+def check_snapshot(machine):
+    """Load a snapshot of a machine, and compare it with its source."""
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as loaded:
+        loaded.executescript(FOR_A_LOAD)
+        snapshots.fill(loaded, machine.frozen_view())
+        assert everything(loaded) == everything(machine._file.db)
+
+
+def wrong_indexes(db):
+    return [each for (each,) in db.execute("PRAGMA integrity_check") if " index " in each and "FTS" not in each]
+
+
+def saved(path):
+    """Return the chunks of a file that no replica has open. Raises ConfigError."""
+    with warnings.catch_warnings(action="ignore", category=ConfigWarning):
+        return list(epaxos.SqliteMachine(path).save())
 
 
 def outcome(machine, data):
@@ -99,7 +127,7 @@ class World(ExitStack):
         if self.rng.random() < 0.6:  # only some builds use the samples, so replicas leave them out
             self.plain.executescript("ANALYZE; DROP TABLE IF EXISTS sqlite_stat4; PRAGMA writable_schema = RESET")
         try:
-            return list(epaxos.SqliteMachine(self.folder / "plain").save())
+            return saved(self.folder / "plain")
         except epaxos.ConfigError:
             self.plain.executescript("PRAGMA writable_schema = ON; DELETE FROM sqlite_master; VACUUM")
             self.plain.execute("PRAGMA writable_schema = RESET")
@@ -114,7 +142,7 @@ class World(ExitStack):
             machine.commit(b"0")
         return machine
 
-    def command(self, call, kind=WRITE):
+    def command(self, call, kind=CHECKED_WRITE):
         return command(call_of([(sql, {"x": len(sql) % 5}) for sql in call]), kind, seed=self.rng.randbytes(16))
 
     def plainly(self, call, *, keeps):
@@ -132,6 +160,9 @@ class World(ExitStack):
                 if word in DEFINING:
                     db.execute("SAVEPOINT flush")
                     db.execute("PRAGMA writable_schema = RESET")
+            if wrong_indexes(db):
+                db.rollback()
+                return "SQLITE_CORRUPT", "the call damages an index"
             db.execute("COMMIT" if keeps else "ROLLBACK")
             return found
         except sqlite3.Error as error:
@@ -143,7 +174,10 @@ class World(ExitStack):
         """Compare the outcome of a write with that of plain SQLite."""
         is_refused, drops = isinstance(found, tuple), any(sql.startswith("DROP TABLE") for sql in call)
         self.counts["refused" if is_refused else "dropped" if drops else "applied"] += 1
-        if "own" in call[0].split():  # of time, chance and `sqlite_master`, which only replicas have alike
+        if is_refused and found[0] == "SQLITE_CORRUPT":
+            self.counts["malformed"] += 1
+            assert self.plainly(call, keeps=False)[0] in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call
+        elif "own" in call[0].split():  # of time, chance and `sqlite_master`, which only replicas have alike
             assert not is_refused or "no such" in found[1], (call, found)
         elif not (is_refused and (STRICTER.search(found[1]) or (drops and self._is_due_to_keys(found[1])))):
             assert found == self.plainly(call, keeps=True), call
@@ -170,7 +204,7 @@ def move(world, at):
     at["snapshot"].load(list(at[world.rng.choice(["log", "restart"])].frozen_view()))
     at["founding"].commit(b"1")
     with suppress(epaxos.ConfigError):  # such as a key to a table that was dropped
-        chunks = list(epaxos.SqliteMachine(world.folder / "founding").save())
+        chunks = saved(world.folder / "founding")
         at["founding"].close()
         at["founding"] = world.machine("founding", chunks)
     for name in ROUTES[1:]:
@@ -181,7 +215,7 @@ def move(world, at):
 def by_four_routes(seed, folder):
     with World(seed, folder) as world:
         rng, at = world.rng, {name: world.machine(name, world.first) for name in ROUTES}
-        for call in itertools.islice(world.calls, CALLS):
+        for call, next_call in itertools.islice(itertools.pairwise(world.calls), CALLS):
             if rng.random() < 0.05:
                 move(world, at)
             if rng.random() < 0.3:
@@ -189,16 +223,20 @@ def by_four_routes(seed, folder):
                 at["restart"].commit(b"1")
                 slow = SimpleNamespace(apply=partial(at["restart"]._slow_reader.reply, last=(0, 0)))
                 assert outcome(at["snapshot"], data) == outcome(slow, data) == world.plainly(query, keeps=False), query
-            try:
-                at[rng.choice(ROUTES)]._apply_dry_run(world.command(call, DRY_RUN), lambda: False)
-            except epaxos.MachineError as error:  # a bug of SQLite, which the log never gets
-                assert world.plainly(call, keeps=False)[0] == error.sqlite_errorname, call
+            try:  # the write is applied whatever this finds, as if its dry run had seen other rows
+                at[rng.choice(ROUTES)]._apply_dry_run(
+                    world.command(rng.choice([call, next_call]), DRY_RUN), lambda: False
+                )
+            except epaxos.MachineError as error:
                 assert error.sqlite_errorname in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call
-                continue
+            if rng.random() < 0.3:
+                at[rng.choice(ROUTES[1:])].commit(b"1")
             data = world.command(call)
             first, *others = [outcome(machine, data) for machine in at.values()]
             assert others == [first] * 3, call
             world.judge(call, first)
+            if isinstance(first, list) and any(sql.split()[0].lower() in DEFINING for sql in call):
+                check_snapshot(at["log"])
         move(world, at)
         world.compare(at["log"])
         return world.counts
@@ -254,8 +292,8 @@ def with_a_failing_disk(seed, folder):
 def with_a_healthy_peer(world, may_damage):
     rng, (healthy, failing) = world.rng, [world.machine(name, world.first) for name in ("sound", "failing")]
     for _ in range(CALLS // 3):
-        kinds = rng.choices([WRITE, QUERY], k=rng.randrange(1, 5))
-        texts = [next(world.calls) if kind == WRITE else [grow(rng, "<READ>")] for kind in kinds]
+        kinds = rng.choices([CHECKED_WRITE, QUERY], k=rng.randrange(1, 5))
+        texts = [next(world.calls) if kind == CHECKED_WRITE else [grow(rng, "<READ>")] for kind in kinds]
         commands = list(map(world.command, texts, kinds))
         if (draw := rng.random()) < 0.2:
             failing.commit(b"1")
@@ -264,10 +302,7 @@ def with_a_healthy_peer(world, may_damage):
             with unreadable(failing), suppress(epaxos.EpaxosError, sqlite3.Error):
                 failing.apply(world.command(next(world.calls), rng.choice([QUERY, DRY_RUN])))
             world.counts["outlived"] += 1
-        try:
-            expected = replies(healthy, commands, waits=True)
-        except epaxos.MachineError:  # a bug of SQLite, which a dry run would have kept out
-            return world.counts
+        expected = replies(healthy, commands, waits=True)
         try:
             with unreadable(failing) if rng.random() < 0.08 else ExitStack():
                 found = replies(failing, commands, waits=(waits := rng.random() < 0.7))
