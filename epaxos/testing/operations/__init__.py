@@ -11,5 +11,6 @@ A seed draws a cluster, its features and a few steps. Everything runs in one thr
 | `changes`, `leases`, `backups`, `keys`, `health` | the commands of the operator, with the checks of their reports |
 | `faults`, `accidents`, `divergence`, `findings` | the faults and mistakes, with their remedies |
 | `neighbours` | clients and links that misbehave at one site |
+| `embedded/` | the second load: programs around `open_replica`, with an operator and users of their own |
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |
 """

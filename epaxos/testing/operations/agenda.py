@@ -8,15 +8,17 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
+from collections import deque
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import Context, copy_context
+from functools import partial
 from typing import Any, Final, cast
 
 import trio
 
 from epaxos.net.loop import Loop, Turn
 from epaxos.runtime.clock import now_us
-from epaxos.testing.operations.hosts import PROCESS
+from epaxos.testing.operations.hosts import PROCESS, Host
 
 TICK_US: Final = 5_000
 """Later times are rounded up to a multiple of this, so that callbacks share a step of trio."""
@@ -31,6 +33,8 @@ class Agenda:
         self._calls: list[tuple[int, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         self._alarm: trio.CancelScope | None = None
+        self._frozen: dict[Host, list[Callable[[], object]]] = {}
+        """The calls that wait for the end of each host's freeze."""
 
     def add(self, due_us: int, call: Callable[[], object]) -> None:
         """Make a call at that time, or as soon as possible with 0."""
@@ -56,6 +60,27 @@ class Agenda:
         lot = trio.lowlevel.ParkingLot()
         self.add(now_us() + math.ceil(seconds * 1e6), lot.unpark_all)
         return await lot.park()
+
+    def freeze(self, host: Host, until_us: int) -> None:
+        """Run no turn, task or socket of a host before this time."""
+        runner = vars(trio)["_core"]._run.GLOBAL_RUN_CONTEXT.runner  # trio has no public way to hold a task back
+        runner.runq = runner.runq if isinstance(runner.runq, _RunQueue) else _RunQueue(runner.runq)
+        runner.runq.agenda, host.frozen_until_us = self, until_us
+        self._frozen.setdefault(host, [])
+        self.add(until_us, lambda: self.thaw(host) if host.frozen_until_us == until_us else None)
+
+    def thaw(self, host: Host) -> None:
+        """End the freeze of a host now."""
+        host.frozen_until_us = 0
+        for call in self._frozen.pop(host, ()):
+            call()
+
+    def postpones(self, context: Context, call: Callable[[], object]) -> bool:
+        """Return True if the context belongs to a frozen host. The call is then made when the freeze ends."""
+        if self._frozen and PROCESS in context and (calls := self._frozen.get(context[PROCESS].host)) is not None:
+            calls.append(call)
+            return True
+        return False
 
     async def drive(self, loop: Loop, turn: Turn) -> None:
         """Make the turns of a replica: see `loop.DRIVER`."""
@@ -94,3 +119,13 @@ class Agenda:
         finally:
             next_us, process.driver = -math.inf, None
         raise failures[0]
+
+
+class _RunQueue(deque[trio.lowlevel.Task]):
+    """Replaces trio's queue of runnable tasks, and keeps the tasks of frozen hosts out of it."""
+
+    agenda: Agenda
+
+    def append(self, task: trio.lowlevel.Task) -> None:
+        if not self.agenda.postpones(task.context, partial(self.append, task)):
+            super().append(task)

@@ -61,3 +61,12 @@ async def execute(program: Program, process: Process, words: Sequence[str]) -> N
         for release in process.at_exit:
             release()
         process.ended.set()
+
+
+async def execute_replica(program: Program, process: Process, words: Sequence[str]) -> None:
+    """As `execute`, for a program that has the data directory of its host."""
+    identity, left = process.host.data / "identity", list[bytes]()
+    process.at_exit.append(lambda: left.append(identity.read_bytes() if identity.exists() else b""))
+    await execute(program, process, words)
+    if process.is_killed and left[0]:
+        identity.write_bytes(left[0])  # undoes what the code has written while it unwound

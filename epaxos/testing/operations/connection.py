@@ -100,7 +100,7 @@ class Socket(trio.abc.Stream, Transport):
         """Hand on the data that has arrived."""
         if self._carried is None:
             self._changed.unpark_all()
-        else:
+        elif not self._agenda.postpones(self._carried[0], self.deliver):
             self._carried[0].run(self._feed, self._carried[1])
 
     # -- as a stream
@@ -186,7 +186,7 @@ class Socket(trio.abc.Stream, Transport):
 
     def _flush(self) -> None:
         self._is_woken = False
-        if self._carried is not None:
+        if self._carried is not None and not self._agenda.postpones(self._carried[0], self.wake):
             self._carried[0].run(self._drain, self._carried[1])
 
     @property

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -18,6 +18,13 @@ from epaxos.kv.machine import PyKv
 from epaxos.shell.driver import Driver
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.testing.virtual.disk import VirtualDisk
+
+
+class Release(NamedTuple):
+    """The versions of the state machine in a program."""
+
+    machine_version: int = 1
+    snapshot_version: int = 1
 
 
 @dataclass(eq=False)
@@ -44,6 +51,12 @@ class Host:
     """The keys of the records that fail their checksum, until they are written again."""
     on_write: Callable[[WriteBatch], object] | None = None
     """Gets each write batch that its replica writes."""
+    release: Release = field(default_factory=Release)
+    """The installed release of the program that embeds its replica."""
+    started_version: int = 0
+    """The `machine_version` of that program's last start in this cluster, or 0."""
+    commits: list[tuple[bytes, bytes]] = field(default_factory=list)
+    """The database of that program: the position and the state of each commit."""
     replica: Process | None = None
     """The latest `epaxos replica`."""
 
@@ -106,7 +119,7 @@ class Process:
         self.machine: PyKv | None = None
         """The latest state machine of a replica."""
         self.handle: Any = None
-        """The replicated object of a program, once it serves."""
+        """The replicated object or the `Replica` of a program, once it serves."""
         self.store: Store | None = None
         """The latest records of a replica."""
         self.driver: Driver | None = None

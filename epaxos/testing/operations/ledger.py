@@ -24,6 +24,12 @@ class Violation(Exception):
     """A promise is broken. The message says which."""
 
 
+def demand(condition: object, otherwise: str) -> None:
+    """Raise Violation unless the condition holds."""
+    if not condition:
+        raise Violation(otherwise)
+
+
 class Caller(Interface):
     """A client of one replica."""
 

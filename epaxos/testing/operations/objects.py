@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -44,18 +44,14 @@ class Shop(epaxos.ReplicatedLock):
         self.ballast = ballast
 
 
-@click.command()
-@click.argument("name")
-@click.option("--config")
-@click.option("--data")
-@click.option("--join", is_flag=True)
-@click.option("--read-replica", is_flag=True)
-def _serve(name: str, config: str, **options: Any) -> None:
+def _serve(
+    opening: Callable[..., Any], work: Callable[[], Awaitable[object]], name: str, config: str, **options: Any
+) -> None:
     async def serve(scope: trio.CancelScope) -> None:
         log = Log(name, epaxos.Config.load(config).names, form="json")
-        async with epaxos.replicate(Shop, config, name, timeout_s=TIMEOUT_S, log=log, **options) as process.handle:
+        async with opening(config, name, log=log, **options) as process.handle:
             with stopping:
-                await trio.sleep_forever()
+                await work()
         scope.cancel()
 
     async def main() -> None:
@@ -69,9 +65,18 @@ def _serve(name: str, config: str, **options: Any) -> None:
     trio.run(main)
 
 
-def program(words: Sequence[str]) -> int:
-    """Run the program of a host. It takes the words of `epaxos replica`."""
-    return run_line(_serve, "shop", words[1:])
+def program(
+    words: Sequence[str],
+    opening: Callable[..., Any] = partial(epaxos.replicate, Shop, timeout_s=TIMEOUT_S),  # noqa: B008
+    work: Callable[[], Awaitable[object]] = trio.sleep_forever,
+) -> int:
+    """Run the program of a host, which does its `work` in the block of `opening`. The words are `epaxos replica`'s."""
+    options = [click.Option(names) for names in (["--config"], ["--data"], ["--from", "source"])]
+    flags = [click.Option([name], is_flag=True) for name in ("--join", "--read-replica")]
+    parameters = [click.Argument(["name"]), *options, *flags]
+    return run_line(
+        click.Command("shop", params=parameters, callback=partial(_serve, opening, work)), "shop", words[1:]
+    )
 
 
 def items_of(path: Path) -> list[str]:

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 import trio
@@ -29,6 +29,8 @@ from epaxos.testing.operations import (
     overlaps,
 )
 from epaxos.testing.operations.commands import Program
+from epaxos.testing.operations.embedded.life import Life
+from epaxos.testing.operations.embedded.steps import play as play_embedded
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.system import virtual_system
 from epaxos.testing.operations.world import Feature, World
@@ -121,19 +123,29 @@ class Result(NamedTuple):
     steps: list[str]
     story: list[str]
     """Each command line with its exit code, and each fault, with the virtual time."""
+    load: str = ""
+    """The load that has broken the promise."""
 
 
-def run_seed(program: Program, seed: int, *, trace: bool = False) -> Result:
-    """Run one seed. Nothing else may run in this process meanwhile: see `system.py`."""
+def run_seed(program: Program, seed: int, *, load: str | None = None, trace: bool = False) -> Result:
+    """Run one seed under one of `LOADS`, or under each. Nothing else may run in this process: see `system.py`."""
     result = Result(seed, "", [], [])
+    for each in [load] if load else LOADS:
+        if violation := _run(program, result, each, trace):
+            return result._replace(violation=violation, load=each)
+    return result
+
+
+def _run(program: Program, result: Result, load: str, trace: bool) -> str:
+    """Add the steps and the story of one load to the result. Return the broken promise, or an empty text."""
     # Trio shuffles the tasks of one moment with a generator of its own, and has no public way to seed it.
     with (
-        patch.multiple("trio._core._run", _r=random.Random(seed), _ALLOW_DETERMINISTIC_SCHEDULING=True),
+        patch.multiple("trio._core._run", _r=random.Random(result.seed), _ALLOW_DETERMINISTIC_SCHEDULING=True),
         patch("signal.set_wakeup_fd", return_value=-1),  # a real signal would wake a task, and shift the random order
     ):
         try:
             # An interrupt goes to the main task only: a virtual process would take it for its own.
-            main, clock = partial(_main, program, result, trace), MockClock(autojump_threshold=0)
+            main, clock = partial(_main, program, result, load, trace), MockClock(autojump_threshold=0)
             trio.run(main, clock=clock, restrict_keyboard_interrupt_to_checkpoints=True)
         except BaseExceptionGroup as group:
             if group.subgroup(KeyboardInterrupt):
@@ -141,32 +153,33 @@ def run_seed(program: Program, seed: int, *, trace: bool = False) -> Result:
             error = next(leaves(group))
             if not isinstance(error, Violation):
                 result.story.extend("".join(traceback.format_exception(error)).splitlines())
-            return result._replace(violation=str(error) if isinstance(error, Violation) else f"a crash: {error!r}")
-    return result
+            return str(error) if isinstance(error, Violation) else f"a crash: {error!r}"
+    return ""
 
 
-def run_seeds(program: Program, seeds: Iterable[int], jobs: int = 1) -> Iterator[Result]:
+def run_seeds(program: Program, seeds: Iterable[int], jobs: int = 1, load: str | None = None) -> Iterator[Result]:
     """Run all seeds in `jobs` processes. With several, results come in the order in which they are ready."""
     if jobs == 1:
-        yield from map(partial(run_seed, program), seeds)
+        yield from map(partial(run_seed, program, load=load), seeds)
         return
-    for _, result in as_ready(partial(_run_and_collect, program), seeds, jobs, spare_collector):
+    for _, result in as_ready(partial(_run_and_collect, program, load), seeds, jobs, spare_collector):
         yield result
 
 
-def _run_and_collect(program: Program, seed: int) -> Result:
+def _run_and_collect(program: Program, load: str | None, seed: int) -> Result:
     gc.collect()
-    return run_seed(program, seed)
+    return run_seed(program, seed, load=load)
 
 
-async def _main(program: Program, result: Result, trace: bool) -> None:
+async def _main(program: Program, result: Result, load: str, trace: bool) -> None:
+    kind, play = LOADS[load]
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
-            world = World(program, result.seed, nursery, result.story, trace=trace)
+            world = kind(program, result.seed, nursery, result.story, trace=trace)
             stack.enter_context(virtual_system(world.network, random.Random(f"system {result.seed}")))
             nursery.start_soon(world.network.agenda.run)
             try:
-                await _play(world, result)
+                await play(world, result)
             finally:
                 world.trace_lines = []
                 for host in world.hosts:
@@ -214,3 +227,10 @@ async def _take(world: World, result: Result, kind: str) -> None:
             nursery.start_soon(STEPS[each][1], world)
     world.has_several_kinds = False
     await trio.sleep(rng.choice([0, 0.2]))
+
+
+LOADS: Final[dict[str, tuple[type[World], Callable[[Any, Result], Awaitable[None]]]]] = {
+    "keys": (World, _play),
+    "embedded": (Life, lambda life, result: play_embedded(life, result.steps)),
+}
+"""The world of each load, and the function that plays a seed in it."""

@@ -22,7 +22,7 @@ from epaxos.errors import EpaxosError
 from epaxos.protocols.registry import drawn
 from epaxos.testing.operations import objects
 from epaxos.testing.operations.cluster import Cluster
-from epaxos.testing.operations.commands import Program, execute
+from epaxos.testing.operations.commands import Program, execute, execute_replica
 from epaxos.testing.operations.hosts import PROCESS, Host, Process
 from epaxos.testing.operations.ledger import TIMEOUT_S, Caller, Ledger, Violation
 from epaxos.testing.operations.network import Network
@@ -70,7 +70,7 @@ class World:
     ) -> None:
         self.rng = rng = random.Random(seed)
         """The choices of the steps. Clients and the network draw apart, so that timing seldom changes these."""
-        self._noise = noise = random.Random(f"noise {seed}")
+        self.noise = noise = random.Random(f"noise {seed}")
         self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]))
         self.nursery = nursery
         self.trace_lines = trace_lines
@@ -232,15 +232,12 @@ class World:
             self.tell(f"        {host}: {event['event']} {event.get('text', '')}")
 
     async def _supervise(self, process: Process, words: Sequence[str], cluster: Cluster) -> None:
-        host, identity, left = process.host, process.host.data / "identity", list[bytes]()
-        process.at_exit.append(lambda: left.append(identity.read_bytes() if identity.exists() else b""))
+        host = process.host
         async with self._client(host, cluster) as client, trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_writing, client, host, cluster)
             self.clients[host] = client
-            await execute(objects.program if Feature.OBJECT in self.features else self._program, process, words)
+            await execute_replica(objects.program if Feature.OBJECT in self.features else self._program, process, words)
             del self.clients[host]
-            if process.is_killed and left[0]:
-                identity.write_bytes(left[0])  # undoes what the code has written while it unwound
             nursery.cancel_scope.cancel()
         if process.code:
             self.tell(f"{host} exits with {process.code}  {process.last_words}")
@@ -283,11 +280,11 @@ class World:
             if Feature.LOCAL_READS in self.features:
                 await cluster.ledger.read(client, host)
             await cluster.ledger.append(client, host)
-            if self._noise.random() < 0.3:
+            if self.noise.random() < 0.3:
                 await cluster.ledger.try_lock(client, host)
-            elif Feature.LOCKS in self.features and self._noise.random() < 0.4:
+            elif Feature.LOCKS in self.features and self.noise.random() < 0.4:
                 await cluster.ledger.take_token(client, host)
-            await trio.sleep(self._noise.choice([0.02, 1, 2, 3]) * self._noise.random())
+            await trio.sleep(self.noise.choice([0.02, 1, 2, 3]) * self.noise.random())
 
     async def writes(self, host: Host) -> bool:
         """True if a write at this host succeeds now."""
@@ -318,7 +315,7 @@ class World:
         with trio.move_on_after(TIMEOUT_S), suppress(EpaxosError):
             for _ in range(2):
                 if host in self.clients:
-                    await self.clients[host].execute("SET", "ballast", self._noise.randbytes(40_000))
+                    await self.clients[host].execute("SET", "ballast", self.noise.randbytes(40_000))
 
     async def must(
         self, condition: Callable[[], Awaitable[object]], otherwise: str, within_s: float = WITHIN_S

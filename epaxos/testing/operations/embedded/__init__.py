@@ -1,0 +1,9 @@
+"""The load `embedded` of the random test of operations: programs around `open_replica`, over their whole life.
+
+| file | job |
+|---|---|
+| `lists` | the state machines, and the model of what their users were told |
+| `life` | the world: the programs with their writes and reads, and what the manual permits |
+| `consumers` | the consumers of the log |
+| `steps` | the operator, and the checks at the end of a seed |
+"""

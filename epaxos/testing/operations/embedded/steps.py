@@ -1,0 +1,316 @@
+"""The operator of the load `embedded`: late starts, deploys, stalls, new disks, restores and mistakes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+import epaxos
+from epaxos.protocols.registry import drawn
+from epaxos.terminal.console import EXIT_DONE
+from epaxos.testing.operations import faults
+from epaxos.testing.operations.accidents import accident
+from epaxos.testing.operations.embedded.consumers import KINDS, Consumer
+from epaxos.testing.operations.embedded.life import NO_MACHINE, Life, handle_of
+from epaxos.testing.operations.embedded.lists import KEYS, Listing
+from epaxos.testing.operations.hosts import Host, Release
+from epaxos.testing.operations.ledger import demand
+from epaxos.testing.operations.world import FILE
+
+
+async def _pause(life: Life) -> None:
+    await trio.sleep(life.rng.choice([0, 0, 0.05, 0.3, 1, 2]) * (0.5 + life.rng.random()))
+
+
+def _some(life: Life, hosts: Sequence[Host], *counts: int) -> list[Host]:
+    """Draw one of the counts, and that many hosts in a random order. Without a count, draw them all."""
+    return life.rng.sample(hosts, life.rng.choice(counts or [len(hosts)]))
+
+
+async def _start(life: Life, hosts: Sequence[Host], release: Release | None = None) -> None:
+    """Start or restart these hosts one after the other."""
+    for host in hosts:
+        was_running = host.is_running
+        await life.stop(host)
+        await _pause(life) if was_running else None
+        host.release = release or host.release
+        life.start(host)
+        await _pause(life)
+
+
+async def deploy(life: Life, *, is_format: bool = False) -> None:
+    """Roll out a new `machine_version` or `snapshot_version`: wholly, in part, or in part and back."""
+    old, hosts = life.release, _some(life, life.cluster.hosts)
+    life.release = Release(old.machine_version + (not is_format), old.snapshot_version + is_format)
+    if life.rng.random() < 0.6:  # sites that are down come first, and read replicas last
+        hosts.sort(key=lambda host: (host.is_running, host in life.readers))
+    hosts = hosts[: life.rng.choice([1, max(1, len(hosts) - 1), len(hosts)])]
+    await _start(life, hosts, life.release)
+    if life.permitted <= old.machine_version and life.rng.random() < 0.25:
+        await _start(life, hosts, old)
+
+
+async def start_old_code(life: Life) -> None:
+    """Start a host with the release before its own."""
+    host = life.victim(life.cluster.hosts)
+    await _start(life, [host], host.release._replace(machine_version=max(1, host.release.machine_version - 1)))
+
+
+async def forget_the_machine(life: Life) -> None:
+    """Run one host or all without the machine, for a checkpoint. None may answer a read, or pass for healthy."""
+    await life.must_serve(*_late(life))
+    hosts = _late(life)[:1] or _some(life, life.cluster.hosts, 1, 1, len(life.cluster.hosts))
+    await life.stop(*hosts)
+    for host in hosts:
+        life.start(host, NO_MACHINE)
+    await trio.sleep(2)
+    await life.at(hosts[0], life.read)
+    await checkpoint(life)
+    if hosts[0] in life.voters:
+        FILE.write_text(life.config(life.voters, life.cluster.id))
+        demand((await life.run("health")).code != EXIT_DONE, f"health is green without the machine: at {hosts[0]}")
+    await _start(life, hosts)
+
+
+def _late(life: Life) -> list[Host]:
+    """Return the voters that have never been started."""
+    return [host for host in life.voters if host.replica is None]
+
+
+async def restart(life: Life) -> None:
+    """Stop some hosts, and mostly start them again. Meanwhile the others may compact their logs."""
+    await life.stop(*(hosts := _some(life, life.cluster.hosts, 1, 1, len(life.cluster.hosts))))
+    await checkpoint(life) if life.rng.random() < 0.5 else None
+    await _start(life, hosts) if life.rng.random() < 0.7 else None
+
+
+async def checkpoint(life: Life) -> None:
+    """Ask for fresh snapshots."""
+    for _ in range(life.rng.choice([1, 3])):
+        host = life.rng.choice([host for host in life.voters if handle_of(host)] or life.voters)
+        await life.at(host, lambda replica: replica.snapshot(fresh=True), 2)
+
+
+async def fault(life: Life) -> None:
+    """Break links, or let a disk hang or fill up."""
+    kinds = [faults.break_links, faults.break_links, faults.lose_ends, faults.hang_disk, faults.fill_disk]
+    await faults.fault(life, life.rng.choice(kinds))
+    await trio.sleep(life.rng.choice([0, 1, 3]))
+
+
+async def outlast_a_hung_disk(life: Life) -> None:
+    """Let a disk hang, cut the leader off for a moment, and restart a third voter. All but the first must serve."""
+    await life.must_serve()
+    if len(life.voters) >= 3 and (replica := handle_of(life.voters[-1])):
+        leader = (status := replica.status())["voters"][status["detail"].get("leader") or 0]
+        cut, hung, restarted, *others = sorted(_some(life, life.voters), key=lambda host: host.name != leader)
+        faults.hang_disk(life, hung)
+        await life.at(cut, life.write)
+        for other in hung, restarted, *others:
+            life.network.block(cut, other)
+            life.trouble("no calls from the first", [cut, other], partial(life.network.heal, cut, other))
+        await trio.sleep(life.rng.choice([0.3, 0.6, 3]))
+        await life.stop(restarted)
+        await life.must_serve(hung)
+
+
+async def stall(life: Life) -> None:
+    """Freeze programs, or let their next calls of `apply`, `save` or `load` take up to a minute."""
+    hosts = _some(life, life.cluster.hosts, 1, *[len(life.cluster.hosts)] * 2)
+    seconds = life.rng.choice([2, 5, 12, 60, 60] if len(hosts) > 1 else [1, 2, 5, 5, 20])  # idle peers cost CPU time
+    method = life.rng.choice(["apply", "apply", "apply", "save", "load", ""]) if life.machine else ""
+    life.slow |= {(host, method): [seconds] * life.rng.choice([1, 2]) for host in hosts}
+    for host in [host for host in hosts if host.is_running and not method]:
+        life.freeze(host, seconds, "its process is frozen")
+        await trio.sleep(0.05 * life.rng.random())
+    await life.must_serve() if life.rng.random() < 0.7 else None
+
+
+async def _change(life: Life, voters: list[Host], method: str, argument: str) -> None:
+    """Try a change amid the faults. If that fails, repair them, settle the change, and repeat it until it is made."""
+    before, staying = life.voters, [host for host in life.voters if host in voters]
+
+    async def call(replica: epaxos.Replica, *, settles: bool) -> bool:
+        await replica.settle() if settles else None
+        disks = {row["name"]: row["disk"] for row in replica.members()["members"] if row["role"] == "voter"}
+        is_made = len(disks) == len(voters) and all(h in before or disks.get(h.name) == h.disk for h in voters)
+        await getattr(replica, method)(argument) if voters == before or not is_made else None
+        return True
+
+    async def attempt(*, settles: bool = True) -> Any:
+        life.permit(voters)
+        host = life.rng.choice([host for host in staying if handle_of(host)] or staying)
+        life.tell(f"{method}({argument!r}) at {host}")
+        life.tell(f"  {(found := await life.at(host, partial(call, settles=settles), 12))}")
+        life.permit(voters)
+        for learner in [each for each in voters if each not in before and f"--from {host.name}" in str(found)]:
+            learner.flags = (*learner.flags, "--from", host.name)  # the remedy that the error names
+            await _start(life, [learner])
+        return found
+
+    with accident(life) if life.rng.random() < 0.25 else nullcontext():
+        is_made = await attempt(settles=False) is True
+    if not is_made:
+        await life.until(attempt, f"a sound cluster does not make a change: {method}({argument!r})")
+    life.voters, life.cluster.hosts = voters, [*voters, *life.readers]
+    await life.stop(*(host for host in before if host not in voters))
+
+
+async def replace_a_disk(life: Life) -> None:
+    """Replace a voter by a new host, or by its own host with an empty directory, which is started as always."""
+    if len(life.voters) >= 3:
+        await life.must_serve(*_late(life)[: (len(life.voters) - 3) // 2])  # a majority must outlive the disk
+        await checkpoint(life) if life.rng.random() < 0.6 else None
+        new = life.set_up((old := life.victim(life.voters)).name, "--join")
+        if life.rng.random() < 0.7:
+            await life.stop(old)
+            life.cluster.hosts.remove(old)
+            new.number, new.flags = old.number, ()
+            life.wipe(new)
+        await _start(life, [new])
+        await _change(life, [new if host is old else host for host in life.voters], "replace_member", old.name)
+
+
+async def resize(life: Life) -> None:
+    """Remove a voter, or add one."""
+    if len(life.voters) > life.rng.choice([2, 3, 4]):
+        gone = life.rng.choice(life.voters)
+        await _change(life, [host for host in life.voters if host is not gone], "remove_members", gone.name)
+    else:
+        await _start(life, [new := life.set_up("", "--join")])
+        await _change(life, [*life.voters, new], "add_members", new.name)
+
+
+async def add_a_read_replica(life: Life) -> None:
+    """Start a read replica, unless there is one."""
+    await _start(life, [] if life.readers else [life.set_up("", "--read-replica")])
+
+
+async def back_up(life: Life) -> None:
+    """Take a backup amid the faults, or else after their repair."""
+    path, due = str(life.new_path("backup")), dict(life.journal.known)
+
+    async def attempt() -> Any:
+        found = await life.at(life.rng.choice(life.voters), lambda replica: replica.backup(path))
+        return isinstance(found, dict) or found
+
+    if await attempt() is not True:
+        await life.until(attempt, "a sound cluster gives no backup")
+    life.saved.append((path, due))
+
+
+async def restore(life: Life) -> None:
+    """Recover from a majority of the disks, or go back to any backup. Each host keeps the release that it has."""
+    journal, left = life.journal, _some(life, life.voters, len(life.voters) // 2 + 1)
+    is_recovery = life.rng.random() < 0.35 and all(host.replica and host.replica.handle for host in left)
+    await back_up(life) if not is_recovery and (not life.saved or life.rng.random() < 0.4) else None
+    await _pause(life)
+    life.heal(life.troubles)
+    await life.stop(*life.cluster.hosts)
+    if is_recovery:
+        life.saved.append((str(life.new_path("recovered")), journal.known))
+        report = epaxos.recover([host.data for host in left], life.saved[-1][0])
+        demand(report["complete"], "recover calls a quorum of sound directories incomplete")
+    else:
+        del life.saved[life.rng.randrange(len(life.saved)) + 1 :]
+    life.restored.append(len(life.saved) - 1)
+    (path, due), first, life.protocol = life.saved[-1], life.rng.choice(life.voters), life.rng.choice(drawn())
+    journal.known, journal.losable = dict(due), journal.losable | set(journal.sent).difference(due)
+    for host in life.cluster.hosts:
+        life.wipe(host)
+    life.tell(f"{path} is restored at {first}, with {life.protocol}")
+    config = epaxos.Config.parse(life.config(life.voters, ""))
+    life.cluster.id = epaxos.restore(path, config, first.name, data=first.data)["cluster_id"]
+    for host in life.cluster.hosts:
+        host.file.write_text(life.config([*life.voters, host], life.cluster.id))
+        host.flags, host.started_version = ("--read-replica",) * (host in life.readers), 0
+    await _start(life, _some(life, life.cluster.hosts))
+    await life.must_serve()
+
+
+STEPS: Final[dict[str, tuple[int, Callable[[Life], Awaitable[None]]]]] = {
+    "restart": (3, restart),
+    "fault": (3, fault),
+    "outlast a hung disk": (2, outlast_a_hung_disk),
+    "stall": (4, stall),
+    "replace a disk": (2, replace_a_disk),
+    "resize": (2, resize),
+    "switch the protocol": (2, lambda life: _change(life, life.voters, "switch_protocol", life.rng.choice(drawn()))),
+    "add a read replica": (1, add_a_read_replica),
+    "back up": (1, back_up),
+    "restore": (3, restore),
+    "deploy": (7, deploy),
+    "deploy a format": (3, partial(deploy, is_format=True)),
+    "start old code": (1, start_old_code),
+    "forget the machine": (2, forget_the_machine),
+}
+"""The weight and the function of each kind of step."""
+_NEED_A_MACHINE: Final = ("deploy", "deploy a format", "start old code", "forget the machine")
+CHAINS: Final = {
+    "deploy": ("restore", "restart", "resize", "replace a disk"),
+    "deploy a format": ("replace a disk", "replace a disk", "restore"),
+    "stall": ("restart", "fault"),
+    "back up": ("restore",),
+    "restore": ("restore", "back up"),
+}
+"""What tends to follow a step."""
+
+
+async def play(life: Life, steps: list[str]) -> None:
+    """Play one seed, and add the kinds of its steps to `steps`."""
+    rng, kind = life.rng, ""
+    life.voters = [life.set_up() for _ in range(rng.choice([1, 2, *[3] * 12, 4, 5]))]
+    what = life.machine.__name__ if life.machine else "a plain log"
+    life.tell(f"-- embed {what} at {len(life.voters)} voters with {life.protocol}, local reads: {life.prefixes}")
+    for host in life.voters:
+        host.file.write_text(life.config(life.voters, ""))
+    consumers = [Consumer(life, each) for each in KINDS]
+    async with trio.open_nursery() as nursery:
+        for consumer in consumers:
+            nursery.start_soon(consumer.run)
+        await _start(life, _some(life, life.voters, len(life.voters), len(life.voters) // 2 + 1))
+        await add_a_read_replica(life) if rng.random() < 0.25 else None
+        await life.must_serve(*_late(life)) if rng.random() < 0.8 else None
+        kinds = [each for each in STEPS if life.machine or each not in _NEED_A_MACHINE]
+        for _ in range(rng.randint(2, 5)):
+            usual = rng.choices(kinds, [STEPS[each][0] for each in kinds])[0]
+            steps.append(kind := rng.choice(CHAINS[kind]) if kind in CHAINS and rng.random() < 0.5 else usual)
+            life.tell(f"-- {kind}")
+            await STEPS[kind][1](life)
+        life.tell("-- the end")
+        await life.must_serve()
+        nursery.cancel_scope.cancel()
+    await _finish(life, consumers)
+
+
+async def _finish(life: Life, consumers: Sequence[Consumer]) -> None:
+    """Finish the deploy. Every replica must then have the newest version in force, and all must have the same items."""
+    life.is_calm, life.slow = True, {}
+    for host in [host for host in life.cluster.hosts if host.release != life.release]:
+        await life.stop(host)
+        host.release = life.release
+    await life.must_serve()
+    for key in KEYS:
+        await life.until(partial(life.at, life.voters[0], partial(life.read, key=key)), "a site does not read")
+
+    async def has_all(replica: epaxos.Replica) -> Any:
+        for key in KEYS:
+            listing: Listing = await life.listing(replica, key, stale=True)
+            if len(listing) < len(due := life.journal.due(key)):
+                return f"it has {len(listing)} of {len(due)} items"
+            life.journal.check(listing, due, replica.name)
+            demand(lists.setdefault(key, listing)[: len(listing)] == listing[: len(lists[key])], "replicas differ")
+        is_current = not life.machine or replica.version_in_force == life.release.machine_version
+        return is_current or f"version {replica.version_in_force} is in force"
+
+    lists: dict[str, Listing] = {}
+    for host in life.cluster.hosts:
+        await life.until(partial(life.at, host, has_all), f"a replica does not catch up: {host}")
+    for consumer in consumers:
+        await life.until(partial(life.at, life.rng.choice(life.cluster.hosts), consumer.read), "a consumer is stuck")
+        for key in KEYS:
+            consumer.check(key, [item for item, _ in lists[key]])
