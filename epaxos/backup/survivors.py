@@ -9,14 +9,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epaxos.backup.combined import CombinedRecords
+from epaxos.engine.apply.results import value_or
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import stored_epochs
+from epaxos.engine.snapshot.store import IS_PLAIN_LOG
 from epaxos.errors import ConfigError, StorageError
 from epaxos.peers.hello import disks_of
 from epaxos.protocols.interface import LogView
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file
-from epaxos.storage.identity import LOST
+from epaxos.storage.identity import LOST, MACHINE_PLAIN_LOG, MACHINE_UNNAMED
 from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.wal_store import StoredRecords
 
@@ -65,6 +67,10 @@ def open_survivors(paths: Sequence[Path]) -> Iterator[tuple[Identity, list[Survi
         for one, other in combinations(found, 2):
             if why := _clash(one, other):
                 raise ConfigError(f"{one.path} and {other.path} {why}: leave one of them out")
+        if any(each.identity.machine == MACHINE_UNNAMED for each in found):
+            for each in found:  # a plain log's snapshot is empty, and would pass for the machine's state
+                if each.identity.machine == MACHINE_PLAIN_LOG and value_or(each.log, IS_PLAIN_LOG, b""):
+                    raise ConfigError(f"{each.path} has run without the state machine of the others: leave it out")
         identities, survivors = [each.identity for each in found], []
         for path, identity, log, _ in found:
             founding = None if identity.joined else Configuration.founding(identity.protocol, identity.members)

@@ -10,11 +10,12 @@ the two names that may meet, those of a plain log and of an unnamed machine.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, CUT, scc_key
+from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, CUT, ExecutedLog, scc_key
 from epaxos.engine.snapshot.store import Snapshots
 from epaxos.errors import EpaxosError, StorageError
 from epaxos.machines.interface import BatchMachine, PlainLog, StandIn, StateMachine
@@ -41,11 +42,13 @@ async def claim(
     directory back if its state can still be computed. Otherwise this raises StorageError.
     """
     store, stored = mounted.store, mounted.owner.machine
-    if type(machine) is PlainLog and _may_have_state(store, is_unnamed=stored == MACHINE_UNNAMED):
+    if type(machine) is PlainLog and (
+        _has_saved_state(store) or (stored == MACHINE_UNNAMED and not _was_plain_log(mounted))
+    ):
         return mounted, StandIn()
     if (stored, name) == (MACHINE_PLAIN_LOG, MACHINE_UNNAMED):
         replays_all = store.get(CUT) is None and (ignore_snapshot or not _has_executed_after(store, 0))
-        if not (replays_all or _may_have_state(store, is_unnamed=False)):
+        if not (replays_all or _has_saved_state(store)):
             raise StorageError(f"{mounted.scratch or mounted.owner.replica}: {_RELABELLED}")
     if name != stored:
         await mounted.peer_records.rename_machine(name)
@@ -63,20 +66,30 @@ def why_missing(machine: StateMachine | BatchMachine, check: RollbackCheck) -> s
     return names and f"there is a state machine at {names}, and `open_replica` got none here. {_EFFECT}"
 
 
-def _may_have_state(store: LiveStore, *, is_unnamed: bool) -> bool:
-    """True if the snapshot holds a state, or if the volume is that of an unnamed machine that may have one.
-
-    A machine has none if it has run commands, has saved nothing after them, and has run nothing since.
-    """
-    try:
+def _has_saved_state(store: LiveStore) -> bool:
+    """True if the newest snapshot has a chunk of a machine."""
+    with suppress(EpaxosError):  # the state was reset, or a record is damaged: the engine deals with both
         snapshots = Snapshots(store, 0)
-        if (manifest := snapshots.manifest) is None:
-            return is_unnamed
-        if any(True for _ in islice(snapshots.load(), 1, None)):  # the first chunk is the session table
-            return True
-        return is_unnamed and (not manifest.commands or _has_executed_after(store, manifest.positions[-1].sccs))
-    except EpaxosError:  # the state was reset, or a record is damaged: the engine deals with both
-        return is_unnamed
+        return bool(snapshots.manifests) and any(True for _ in islice(snapshots.load(), 1, None))  # after the sessions
+    return False
+
+
+def _was_plain_log(mounted: Mounted) -> bool:
+    """True if the unnamed machine of a volume has behaved as a plain log from its first command to its last.
+
+    A program may have written such a machine itself, which saves nothing. But so does a queue that happens to be
+    empty. So the whole log must show empty results too, and end at the snapshot. Only the log of an initial member is
+    whole. If the guess is wrong all the same, `ignore_snapshot` can replay that log.
+    """
+    store = mounted.store
+    with suppress(EpaxosError):
+        manifest = Snapshots(store, 0).manifest
+        if manifest is None or not manifest.commands or mounted.owner.joined or store.get(CUT) is not None:
+            return False
+        records = ExecutedLog(store, lambda *_: None, 1).records(1)
+        has_results = any(any(notes.checksums) for _, notes in records)
+        return not (has_results or _has_executed_after(store, manifest.positions[-1].sccs))
+    return False
 
 
 def _has_executed_after(store: LiveStore, scc: int) -> bool:

@@ -76,19 +76,57 @@ async def test_start_without_the_machine_keeps_state_and_later_commands(autojump
         assert await put(cluster, "VA") == 42
 
 
-async def test_empty_snapshot_with_later_commands_may_hide_a_state(autojump_clock, cluster_text):
+@pytest.mark.parametrize("sign", ["result", "later command", "compacted"])
+async def test_empty_snapshot_alone_does_not_make_a_machine_stateless(autojump_clock, cluster_text, sign):
+    """A queue saves nothing while it is empty."""
+
     class Queue(History):
         def apply(self, command):
-            return super().apply(b"?" if command == b"nothing" else command)
+            count = super().apply(b"?" if command == b"nothing" else command)
+            return count if sign == "result" or command == b"?" else b""
 
-    async with running(small(cluster_text(1)), Queue) as cluster:
-        await put(cluster, "CA", b"nothing")
-        assert not (await cluster.replicas["CA"].snapshot(fresh=True)).chunks
-        await put(cluster, "CA")
+    async with running(small(cluster_text(1), log_bytes=0 if sign == "compacted" else 1 << 16), Queue) as cluster:
+        for _ in range(3):
+            await cluster.replicas["CA"].append(b"nothing")
+            assert not (await cluster.replicas["CA"].snapshot(fresh=True)).chunks
+        if sign == "later command":
+            await cluster.replicas["CA"].append(b"nothing")
+        await trio.sleep(1)
         await restart(cluster, PlainLog)
-        await write(cluster, "CA", 0, 40)
+        await write(cluster, "CA", 0, 60)
         await restart(cluster, Queue)
-        assert await put(cluster, "CA") == 42
+        assert await cluster.replicas["CA"].read(b"?") == b"60"
+
+
+async def test_machine_does_not_load_the_snapshot_of_a_plain_log(autojump_clock, cluster_text):
+    async with open_cluster(small(cluster_text(3)), PlainLog) as cluster:
+        set_world(cluster)
+        await cluster.start("CA", "VA")
+        await write(cluster, "CA", 0, 60)
+        await start_late(cluster, History, "IR")
+        await until(lambda: cluster.events("IR", "fetch_failed"))
+        assert "the peer runs a plain log" in cluster.events("IR", "fetch_failed")[0]["text"]
+        with pytest.raises((epaxos.Rejected, epaxos.Unknown)):
+            await cluster.replicas["IR"].read(b"?")
+
+
+async def test_recover_refuses_a_plain_log_among_the_directories_of_a_machine(configure):
+    config = configure(2)
+
+    async def run(name, machine):
+        async with opened(config, name, "data", machine) as replica:
+            await replica.barrier()
+            await trio.sleep_forever()
+
+    for machine in (PlainLog, History):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run, "VA", PlainLog)
+            async with opened(config, "CA", "data", machine, ignore_snapshot=True) as replica:
+                await until(lambda replica=replica: replica.cluster_version >= 7)
+                await replica.barrier()
+            nursery.cancel_scope.cancel()
+    with pytest.raises(epaxos.ConfigError, match="VA has run without the state machine"):
+        epaxos.recover(["data/CA", "data/VA"], "backup")
 
 
 @pytest.mark.parametrize("when", ["together", "late", "replaced"])
@@ -147,6 +185,8 @@ async def test_read_replica_without_the_machine_follows_the_log_and_is_healthy(a
         await cluster.replicas["CA"].snapshot(fresh=True)
         await trio.sleep(3)
         assert cluster.events("SG", "machine_missing") and Health.of(statuses(cluster)).health == "healthy"
+        await restart(cluster, Second, "CA")
+        await until(lambda: cluster.replicas["SG"].version_in_force == 2)
 
 
 async def test_read_replica_with_a_machine_does_not_disturb_a_plain_log(autojump_clock, cluster_text):
@@ -160,9 +200,9 @@ async def test_read_replica_with_a_machine_does_not_disturb_a_plain_log(autojump
 
 @pytest.mark.parametrize("is_named", [False, True])
 async def test_machine_without_a_state_gives_way_to_a_plain_log(autojump_clock, cluster_text, is_named):
-    """An unnamed one must have run nothing since its snapshot. The name of a plain log lifts that condition."""
+    """An unnamed one must have behaved as a plain log all along. The name of a plain log lifts that condition."""
     machine = type("Nothing", (Nothing,), {"machine_name": "log"}) if is_named else Nothing
-    async with running(small(cluster_text(3)), History if is_named else machine) as cluster:
+    async with running(small(cluster_text(3), log_bytes=1 << 20), History if is_named else machine) as cluster:
         await cluster.replicas["CA"].append(b"old")
         await restart(cluster, machine)
         await cluster.replicas["CA"].snapshot(fresh=True)

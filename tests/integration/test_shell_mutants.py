@@ -194,7 +194,7 @@ MUTANTS = {
         'if why := "":',
     ),
     "an-empty-snapshot-proves-no-state": (
-        "missing_machine may_hide",
+        "missing_machine snapshot_alone",
         "shell.missing_machine",
         " or _has_executed_after(store, manifest.positions[-1].sccs)",
         "",
