@@ -55,6 +55,11 @@ class Outage:
     linked_us: int | None = None
     """Its first link after the restart, or None if that came at once. Until then it only takes CPU and disk."""
 
+    @property
+    def is_late(self) -> bool:
+        """True if the replica served only after its phase. It has then delayed the next outage, and not survived it."""
+        return self.serving_us > self.until_us
+
 
 @dataclass(frozen=True, kw_only=True)
 class Gap:
@@ -72,8 +77,8 @@ class Gap:
     """The longest time without an answer from the kill to the restart, or to the end if there was no further answer."""
     back_us: int
     """The longest time without an answer from the restart on."""
-    catch_up_us: int
-    """The same from the replica's first link on, when it catches up. A longer `back_us` comes from its start alone."""
+    catch_up_us: int | None
+    """The same from the replica's first link on, while it catches up. None if it had no link within the phase."""
     wait_before_us: int | None
     """The longest latency of the commands due before the first kill."""
     wait_us: int | None
@@ -121,7 +126,7 @@ def gaps(
                 before_us=longest_gap_us(at_us, 0, quiet_us),
                 down_us=longest_gap_us(at_us, outage.killed_us, outage.restarted_us),
                 back_us=longest_gap_us(at_us, outage.restarted_us, outage.until_us),
-                catch_up_us=longest_gap_us(at_us, min(linked_us, outage.until_us), outage.until_us),
+                catch_up_us=longest_gap_us(at_us, linked_us, outage.until_us) if linked_us < outage.until_us else None,
                 wait_before_us=max(_took(these, 0, quiet_us), default=None),
                 wait_us=max(waited, default=None),
                 unanswered=planned - len(waited),

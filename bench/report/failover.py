@@ -112,7 +112,7 @@ def cautions(result: Result) -> Iterator[str]:
     for each in result["timelines"]:
         for dead in each["outages"]:
             if dead["serving_us"] > dead["until_us"]:
-                yield f"{label(each)}: {dead['site']} came back too late for sound gaps: raise --seconds."
+                yield f"{label(each)}: {dead['site']} came back too late for its gaps to be valid: raise --seconds."
         if (each["lag_p99_us"] or 0) > LAG_MAX_US:
             yield f"{label(each)}: the load generator was {ms(each['lag_p99_us'])} ms late (p99): lower --rate."
 

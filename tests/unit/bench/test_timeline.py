@@ -101,6 +101,23 @@ def test_a_pause_of_the_load_is_no_verdict(every_us: int, silent_us: int, answer
     assert result.kept_answering(DEAD) is answer
 
 
+@pytest.mark.parametrize(("serving_us", "answer"), [(2_900_000, False), (3_500_000, None)])
+def test_failover_does_not_judge_a_death_that_was_due_while_the_first_victim_was_down(
+    serving_us: int, answer: bool | None
+) -> None:
+    outages = [
+        Outage(site="OR", killed_us=1_000_000, restarted_us=2_000_000, serving_us=serving_us, until_us=3_000_000),
+        Outage(site="CA", killed_us=3_000_000, restarted_us=4_000_000, serving_us=4_100_000, until_us=5_000_000),
+    ]
+    due = dict.fromkeys(((site, OTHER) for site in MATRIX.sites), range(0, 5_000_000, 25_000))
+    answers = {key: [Answer(at, 0) for at in times] for key, times in due.items()}
+    answers["OR", OTHER] = [each for each in answers["OR", OTHER] if not 1_000_000 < each.due_us < serving_us + 400_000]
+    found = [gaps(MATRIX, each, answers, due, quiet_us=1_000_000) for each in outages]
+    run = SimpleNamespace(protocol="epaxos", seed=1, outages=outages, gaps=found)
+    result = FailoverResult(matrix="m", backend="virtual", load={}, sites=MATRIX.sites, bucket_us=1, timelines=[run])
+    assert result.kept_answering(DEAD) is answer
+
+
 def test_buckets_count_replies_when_they_come_and_waits_when_they_are_due() -> None:
     answers = [Answer(10 * at, 100) for at in range(-10, 40)]
     first, second, third = buckets(answers, bucket_us=200, until_us=600)
