@@ -11,9 +11,9 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from epaxos.sqlite.schema import NO_ROWID
-
 RANDOM_BYTES_MAX: Final = 1 << 20
+NO_ROWID: Final = 2**63 - 1
+"""SQLite's last inserted rowid while a write has inserted no row. See `File.forget_last_rowid`."""
 _NOW_AT: Final = {
     **dict.fromkeys(("date", "time", "datetime", "julianday", "unixepoch"), (0,)),
     "strftime": (1,),
