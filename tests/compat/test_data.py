@@ -39,8 +39,16 @@ class Written(NamedTuple):
     """What the release said of it."""
 
 
+def mark_of(archive: Path) -> pytest.MarkDecorator:
+    """Every change opens the EPaxos directories of each release, and all directories of the last release."""
+    version, protocol, _ = archive.name.split("-")
+    if protocol == "epaxos":
+        return pytest.mark.quick
+    return pytest.mark.thorough if version == RELEASES[-1].version else pytest.mark.slow
+
+
 @pytest.fixture(
-    params=[pytest.param(path, marks=pytest.mark.quick if "epaxos" in path.name else ()) for path in ARCHIVES],
+    params=[pytest.param(path, marks=mark_of(path)) for path in ARCHIVES],
     ids=lambda path: path.name.removesuffix(".tar.xz"),
 )
 def written(request: pytest.FixtureRequest, tmp_path: Path) -> Written:

@@ -14,6 +14,7 @@ def test_a_seed_of_the_load_has_no_violation(load, seed, protocol):
     assert result.violations == () and result.outcomes["done"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "protocol", "n"),
     [
