@@ -26,10 +26,14 @@ from epaxos.storage.interface import LiveStore, Mounted
 
 _NO_MACHINE: Final = ("", MACHINE_PLAIN_LOG)
 _EFFECT: Final = "It answers no read, gives empty results, and cannot compact its log. Start it with the machine"
-_RELABELLED: Final = (
+_PLAIN: Final = (
     "the directory is that of a plain log, and the replica runs a state machine. Give the machine a directory of its "
-    "own. If it was the machine's until a start without one, `ignore_snapshot=True` computes the state from the whole "
-    "log. If that is compacted, start on an empty directory, and run `epaxos members replace`, or restore a backup"
+    "own. If it was the machine's until a start without one"
+)
+_REPLAY: Final = "start once with `ignore_snapshot=True`, which computes the state from the whole log"
+_COMPACTED: Final = (
+    "the state here is lost, since the log is compacted. Start on an empty directory and run `epaxos members replace`, "
+    "or restore a backup if most voters have run without the machine"
 )
 
 
@@ -47,9 +51,11 @@ async def claim(
     ):
         return mounted, StandIn()
     if (stored, name) == (MACHINE_PLAIN_LOG, MACHINE_UNNAMED):
-        replays_all = store.get(CUT) is None and (ignore_snapshot or not _has_executed_after(store, 0))
+        is_whole = store.get(CUT) is None
+        replays_all = is_whole and (ignore_snapshot or not _has_executed_after(store, 0))
         if not (replays_all or _has_saved_state(store)):
-            raise StorageError(f"{mounted.scratch or mounted.owner.replica}: {_RELABELLED}")
+            where = mounted.scratch or mounted.owner.replica
+            raise StorageError(f"{where}: {_PLAIN}, {_REPLAY if is_whole else _COMPACTED}")
     if name != stored:
         await mounted.peer_records.rename_machine(name)
     return mounted._replace(owner=replace(mounted.owner, machine=name)), machine
@@ -58,7 +64,7 @@ async def claim(
 def why_missing(machine: StateMachine | BatchMachine, check: RollbackCheck) -> str:
     """Return the warning for a replica that runs without the machine of its cluster, or an empty text."""
     if isinstance(machine, StandIn):
-        return f"its directory is that of a state machine, and `open_replica` got none. {_EFFECT}"
+        return f"its cluster has a state machine, and `open_replica` got none. {_EFFECT}"
     if type(machine) is not PlainLog:
         return ""
     voters = check.roster.others()

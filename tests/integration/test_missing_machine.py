@@ -253,7 +253,7 @@ async def test_machine_leaves_the_directory_of_a_compacted_plain_log_as_it_is(au
         cluster._make = History
         cluster.launch("CA", ignore_snapshot=True)
         await until(lambda: "CA" in cluster.failures)
-        assert "that of a plain log" in str(cluster.failures["CA"])
+        assert "since the log is compacted" in str(cluster.failures["CA"])
         await restart(cluster, PlainLog, "CA")
         assert cluster.replicas["CA"].status()["history"] is not None
 

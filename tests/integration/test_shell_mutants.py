@@ -186,7 +186,12 @@ MUTANTS = {
         "for disk in each.report.links]",
         "for disk in ()]",
     ),
-    "a-restore-switches-alone": ("versioned_machines of_a_restore", "shell.rollout", "roster.newest.restored", "False"),
+    "a-restore-switches-alone": (
+        "versioned_machines of_a_restore",
+        "shell.rollout",
+        "self._roster.newest.restored",
+        "False",
+    ),
     "a-snapshot-without-the-machine": (
         "missing_machine keeps_state",
         "machines.hosted",

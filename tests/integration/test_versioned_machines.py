@@ -306,11 +306,13 @@ async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster
 
 
 @pytest.mark.trio
-async def test_switch_awaits_the_voters_of_a_restore(configure):
+@pytest.mark.parametrize("read_replica", [False, True])
+async def test_switch_awaits_the_members_of_a_restore(configure, read_replica):
     async with opened(configure(1), "CA", "old", Released) as replica:
         await pay(replica)
         await replica.backup("backup")
-    config = configure(2)
+    config = configure(2, "handshake_timeout_ms = 600000\n")
+    config = replace(config, replicas=(config.replicas[0], replace(config.replicas[1], read_replica=read_replica)))
     config = replace(config, cluster_id=epaxos.restore("backup", config, "CA", data="new/CA")["cluster_id"])
     log, opening = io.StringIO(), trio.Event()
 
@@ -323,5 +325,7 @@ async def test_switch_awaits_the_voters_of_a_restore(configure):
         await until(lambda: '"serving"' in log.getvalue())
         await trio.sleep(1.5 * LOOK_S)
         async with opened(config, "VA", "new", Released) as older:
-            assert await pay(older) == 20
+            assert await older.read(b"?", stale=read_replica) == b"10"
+            await trio.sleep(1.5 * LOOK_S)
+            assert older.version_in_force == 1
         opening.set()
