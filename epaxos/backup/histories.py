@@ -6,9 +6,9 @@ one with a damaged record loses only the stretch that has it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
 
 from epaxos.backup.file import Progress
 from epaxos.backup.rerun import Copy
@@ -23,16 +23,15 @@ class Histories:
     """Chooses a survivor for each stretch, from the checkpoint `last` back to the first that none can read."""
 
     def __init__(self, survivors: Sequence[Survivor], last: int, progress: Progress) -> None:
-        held: dict[int, list[tuple[str, History, int]]] = {}
+        held: list[tuple[str, History, list[int]]] = []
         for me, survivor in enumerate(survivors):
             # A copy of the rerun may have fetched a snapshot, which has taken the place of its log.
             history = Copy(PeerId(me), survivors, progress).engine.applied.history
-            for (first, _), (end, _) in pairwise(history.sizes()):
-                held.setdefault(end, []).append((survivor.name, history, first))
+            held.append((survivor.name, history, [checkpoint for checkpoint, _ in history.sizes()]))
         self.first = last
         """The checkpoint after which no entry is missing."""
         self._chosen: list[tuple[str, History, int, int]] = []
-        while found := next((each for each in held.get(self.first, ()) if _is_intact(*each[1:], self.first)), None):
+        while found := next((each for each in _before(self.first, held) if _is_intact(*each[1:], self.first)), None):
             self._chosen.append((*found, self.first))
             self.first = found[2]
             progress(f"checking the history: checkpoint {self.first}")
@@ -42,6 +41,13 @@ class Histories:
         for name, history, first, end in reversed(self._chosen):
             with blaming(name):
                 yield from _stretch(history, first, end)
+
+
+def _before(end: int, held: Sequence[tuple[str, History, list[int]]]) -> Iterator[tuple[str, History, int]]:
+    """Yield each survivor that has the stretch before a checkpoint, with its start. Each keeps other checkpoints."""
+    for name, history, kept in held:
+        if 0 < (at := bisect_left(kept, end)) < len(kept):
+            yield name, history, kept[at - 1]
 
 
 def _stretch(history: History, first: int, end: int) -> Iterator[LoggedBatch]:

@@ -97,6 +97,9 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
             for each, replica in replicas.items():
                 read(replica, 10, saved[each])
                 read(replica, checkpoints.index(checkpoints[-1]), f"checkpoint={checkpoints[-1]}")
+            for key in (b"k", None):  # IR is the last to run the released code
+                append(replicas["IR"])
+                assert replicas[name](f"len(list(replica.log(key={key}, follow=False)))") == str(count)
         offsets = read(replicas["CA"], 0, "key=b'k'", "offset")
         replicas["CA"].until("replica.finish_upgrade() == ''")
         for replica in replicas.values():

@@ -1,7 +1,9 @@
 """Readers of the log: reading to its end, positions that are not of this log, turns, and shared iterators."""
 
+import ast
 import asyncio
 import queue
+import re
 import threading
 import time
 from contextlib import asynccontextmanager, suppress
@@ -203,6 +205,21 @@ def test_follow_false_ends_under_threads_and_asyncio(configure):
             assert await payloads(replica, key=b"k", after=entries.position) == [b"two"]
 
     asyncio.run(resume())
+
+
+@pytest.mark.trio
+async def test_the_manual_loads_a_key_and_follows_it_without_a_checkpoint(autojump_clock, cluster_text, repository):
+    page = (repository / "docs" / "how-to" / "follow-the-log.md").read_text(encoding="utf-8")
+    examples = [each for each in re.findall(r"(?s)```python\n(.*?)```", page) if "follow=False" in each]
+    async with serving(cluster_text) as cluster:
+        ca, va, _, _ = cluster.replicas.values()
+        await ca.append(b"old", key=b"order-7")
+        names = {"replica": va}
+        for example in examples:
+            await eval(compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+        await ca.append(b"new", key=b"order-7")
+        assert (names["events"], (await anext(names["entries"])).payload) == ([b"old"], b"new")
+        assert ca.status()["checkpoints"]["executed"] == 0
 
 
 # -- positions that are not of this log

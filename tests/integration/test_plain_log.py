@@ -10,12 +10,14 @@ import trio
 
 import epaxos
 from epaxos.cli.status import troubles
+from epaxos.config.limits import LimitsConfig
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
 from epaxos.engine.snapshot.send import SnapshotSender
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG, reset_records
+from epaxos.engine.snapshot.store import IS_PLAIN_LOG, Snapshots, reset_records
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
-from epaxos.storage.identity import LOST
+from epaxos.storage.identity import LOST, NEWEST_VERSION
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.backups import back_up, configure as configure, opened
@@ -232,6 +234,69 @@ async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_once_its_replica_r
         assert (await right.poll(60)).id == last.id
         with pytest.raises(ValueError, match="no cursor"):
             await wrong.poll(60)
+
+
+KEPT = 4
+
+
+@pytest.fixture
+def few_kept_checkpoints(monkeypatch):
+    engine, internal = LimitsConfig.engine, INTERNAL_LIMITS._replace(kept_checkpoints=KEPT)
+    monkeypatch.setattr(LimitsConfig, "engine", lambda limits: engine(limits)._replace(internal=internal))
+
+
+async def many_checkpoints(replica, count):
+    """Return the entries as they were before any position was forgotten. Some checkpoints have none."""
+    entries, found = replica.log(key=b"k"), []
+    await until(lambda: replica.cluster_version == NEWEST_VERSION)
+    for number in range(count):
+        for _ in range(number % 3):
+            await replica.append(b"%d" % number, key=b"k")
+            found.append(await anext(entries))
+        await replica.snapshot(fresh=True)
+    return found
+
+
+async def check_every_start(replica, entries):
+    """Each offset and each checkpoint gives exactly the entries after it, with their offsets."""
+
+    async def offsets(**start):
+        return [entry.offset async for entry in replica.log(key=b"k", follow=False, **start)]
+
+    for after in (0, *(entry.offset for entry in entries)):
+        assert await offsets(after=after) == [entry.offset for entry in entries if entry.offset > after]
+    for checkpoint in range(entries[-1].checkpoint + 1):
+        first = next(entry for entry in entries if entry.checkpoint >= checkpoint)
+        found = await anext(replica.log(checkpoint=checkpoint))
+        assert (found.id, found.checkpoint) == (first.id, first.checkpoint)
+
+
+@pytest.mark.trio
+@pytest.mark.usefixtures("few_kept_checkpoints")
+async def test_many_checkpoints_delete_no_entry_and_leave_few_positions(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=MIB, lazy_us=0), PlainLog) as cluster:
+        entries = await many_checkpoints(cluster.replicas["CA"], 16)
+        await cluster.stop("VA")
+        await cluster.start("VA")
+        await replace_disk(cluster, "IR")
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        for name in ("VA", "IR"):
+            await check_every_start(cluster.replicas[name], entries)
+        assert len(Snapshots(cluster.disks["VA"]._disk, 1).manifest.positions) <= KEPT + 3
+        assert 2 <= len(Snapshots(cluster.disks["IR"]._disk, 1).oldest.marks) <= KEPT + 2
+
+
+@pytest.mark.trio
+@pytest.mark.usefixtures("few_kept_checkpoints")
+async def test_recover_has_the_entries_of_checkpoints_whose_positions_are_forgotten(configure):
+    config = configure(1, "lazy_us = 0\n")
+    async with opened(config, "CA", "old", PlainLog) as replica:
+        entries = await many_checkpoints(replica, 12)
+    epaxos.recover(["old/CA"], "backup")
+    cluster_id = epaxos.restore("backup", config, "CA", data="new/CA")["cluster_id"]
+    async with opened(replace(config, cluster_id=cluster_id), "CA", "new", PlainLog) as replica:
+        await check_every_start(replica, entries)
 
 
 class Collecting(History):

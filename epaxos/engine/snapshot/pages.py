@@ -8,7 +8,7 @@ parts as they arrive. The first page and the last are empty. They name the check
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -85,6 +85,7 @@ class Pages(NamedTuple):
     """Stored pages. Their commands have the cursors that precede those of the replica's own log."""
 
     marks: Sequence[Mark]
+    """The first page after some of the checkpoints. The others are found by the heads of the parts."""
     part: Callable[[int], bytes]
     end: int
     """The cursor of the last command."""
@@ -93,12 +94,36 @@ class Pages(NamedTuple):
         """Return the cursor after this many commands."""
         return self.end - self.marks[-1].commands + commands
 
+    def _head(self, part: int) -> Mark:
+        return Mark(*_HEAD.unpack_from(self.part(part))[:3], part)
+
+    def _last_part(self, commands: int) -> int:
+        """Return the last part of the page that has the command after this many."""
+        at = bisect_right(self.marks, commands, key=lambda each: each.commands)
+        numbers = range(self.marks[at - 1].part, self.marks[at].part)
+        return numbers[bisect_right(numbers, commands, key=lambda each: self._head(each).commands) - 1]
+
+    def cursor_of(self, checkpoint: int) -> int:
+        """Return the cursor of the first page after a checkpoint, which must lie within the marks."""
+        at = bisect_left(self.marks, (checkpoint,))
+        mark = self.marks[at]
+        if mark.checkpoint > checkpoint:
+            numbers = range(self.marks[at - 1].part, mark.part)
+            found = bisect_left(numbers, checkpoint, key=lambda each: self._head(each).checkpoint)
+            mark = self._head(numbers[found]) if found < len(numbers) else mark
+        return self.cursor_at(mark.commands)
+
+    def checkpoint_at(self, cursor: int) -> int:
+        """Return the checkpoint of the command after a cursor."""
+        commands = cursor - self.cursor_at(0)
+        at = bisect_right(self.marks, commands, key=lambda each: each.commands)
+        before, following = self.marks[at - 1].checkpoint, self.marks[at].checkpoint
+        return before if following == before + 1 else self._head(self._last_part(commands)).checkpoint
+
     def read(self, after: int) -> Iterator[LoggedBatch]:
         """Yield the batches of the page that has the command after a cursor."""
         commands = after - self.cursor_at(0)
-        at = bisect_right(self.marks, commands, key=lambda each: each.commands)
-        numbers = range(self.marks[at - 1].part, self.marks[at].part)
-        last = numbers[bisect_right(numbers, commands, key=lambda each: _HEAD.unpack_from(self.part(each))[1]) - 1]
+        last = self._last_part(commands)
         checkpoint, before, _, _, pieces = _HEAD.unpack_from(self.part(last))
         page = b"".join(self.part(number)[_HEAD.size :] for number in range(last + 1 - pieces, last + 1))
         cursor = self.cursor_at(before)

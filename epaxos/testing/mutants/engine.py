@@ -27,8 +27,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applied_log",
-                "[VERSION, sccs, voids, *later]",
-                "[VERSION, sccs, [], *later]",
+                "[VERSION, sccs, voids, *notes]",
+                "[VERSION, sccs, [], *notes]",
             ),
         ),
     ),
@@ -69,6 +69,28 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         changes=True,
         load="log",
         needs=(MEMBERS,),
+    ),
+    Mutant(
+        name="offsets-from-a-kept-checkpoint",
+        story="entries count from the last checkpoint that is in memory, and not from the one that their record names",
+        edits=(("epaxos.engine.apply.applied_log", "max(self.checkpoint, ", "max("),),
+        n=3,
+        load="log",
+    ),
+    Mutant(
+        name="truncated-a-checkpoint-early",
+        story="a consumer at the oldest retained checkpoint is told that its entries are gone",
+        edits=(("epaxos.engine.snapshot.history", "if checkpoint < self.first", "if 0 < checkpoint <= self.first"),),
+        n=3,
+        load="log",
+    ),
+    Mutant(
+        name="an-end-without-a-probe",
+        story="a source tells a learner that it has all acknowledged entries, and has asked no quorum",
+        edits=(("epaxos.engine.learner.serve", " and self._freshness.proven_us > held.since_us", ""),),
+        n=3,
+        changes=True,
+        load="log",
     ),
     Mutant(
         name="withdrawn-with-its-neighbours",
