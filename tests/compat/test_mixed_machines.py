@@ -111,3 +111,16 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
         for replica in replicas.values():
             assert read(replica, 0, "key=b'k'", "offset") == offsets
             read(replica, 21, f"key=b'k', after={offsets[20]}")
+
+
+def test_follow_false_ends_at_a_read_replica_of_a_released_voter(tmp_path, cluster_text):
+    if not LAST.in_history:
+        pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
+    (tmp_path / "cluster.toml").write_text(cluster_text(2, ports=free_ports(4)) + "read_replica = true\n")
+    with ExitStack() as stack:
+        voter = Replica(stack, tmp_path, "CA", LAST.unpack(tmp_path / "released"), "log_replica")
+        follower = Replica(stack, tmp_path, "VA", ROOT, "log_replica")
+        follower.until(f"replica.cluster_version == {LAST.schema}")
+        for count, key in enumerate(2 * (b"k", None), 1):
+            voter("replica.append(b'entry', key=b'k')")
+            assert follower(f"len(list(replica.log(key={key}, follow=False)))") == str(count)
