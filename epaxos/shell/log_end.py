@@ -22,7 +22,6 @@ replica waits for its source's periodic one. It then relies on the age that the 
 
 from __future__ import annotations
 
-import math
 from contextlib import suppress
 
 from epaxos.engine.freshness import DEMAND_US
@@ -30,6 +29,7 @@ from epaxos.engine.submission import DemandFresh, Flush
 from epaxos.errors import Rejected
 from epaxos.machines.opaque import NO_QUERY, NO_QUERY_SINCE, opaque_query
 from epaxos.packing import pack_commands
+from epaxos.protocols.interface import NEVER
 from epaxos.shell.dispatcher import Dispatcher
 from epaxos.shell.driver import Driver
 from epaxos.shell.proposals import Proposal
@@ -43,37 +43,36 @@ class LogEnd:
         self.incarnation = driver.incarnation
         self.key = key
         self._cursor: int | None = None
-        self._began_us = driver.now_us()
-        self._deadline_us = self._began_us + round(1e6 * dispatcher.timeout_s)
+        self._began_us, self._timeout_us = driver.now_us(), round(1e6 * dispatcher.timeout_s)
+        self._deadline_us = NEVER
         self._demand_us = self._began_us + 1
         """The time of the next demand. In virtual time, a probe of the same microsecond may precede a write."""
         self._read: Proposal | None = None
         if key is not None and dispatcher.is_opaque and driver.rollback_check.version.number >= NO_QUERY_SINCE:
             with suppress(Rejected):  # the key is longer than any command's
                 packed = pack_commands(dispatcher.secret, [opaque_query(NO_QUERY, reads=[key])])
-                self._read = Proposal(1)
-                dispatcher.submit(self._read, dispatcher.new_connection_id(), packed, 1, self._deadline_us)
-
-    @property
-    def wake_s(self) -> float:
-        """The trio time by which `look` must be called again. It must be called after each turn too."""
-        if self._cursor is not None:
-            return math.inf
-        return (self._deadline_us if self._read is not None else min(self._demand_us, self._deadline_us)) / 1e6
+                self._read, deadline_us = Proposal(1), self._began_us + self._timeout_us
+                dispatcher.submit(self._read, dispatcher.new_connection_id(), packed, 1, deadline_us)
 
     def look(self, driver: Driver) -> int | None:
-        """Return the end, which need not be durable yet, or None while it is not known. Raises Rejected."""
-        if self._cursor is not None:
-            return self._cursor
-        now_us, read = driver.now_us(), self._read
-        if read is not None and not isinstance(read.outcomes[0], bytes):
-            self._read = read = None
-        if driver.engine.freshness.proven_us > self._began_us or (read is not None and not read.left):
-            self._cursor = driver.engine.applied.cursor
+        """Return the end, which need not be durable yet, or None while it is not known."""
+        if self._read is not None and not isinstance(self._read.outcomes[0], bytes):
+            self._read = None
+        is_read = self._read is not None and not self._read.left
+        if self._cursor is None and (is_read or driver.engine.freshness.proven_us > self._began_us):
+            self._cursor, self._deadline_us = driver.engine.applied.cursor, NEVER
             driver.post(Flush())
-        elif now_us >= self._deadline_us:
-            raise Rejected("no_quorum", "this replica could not catch up with a quorum in time: see `epaxos status`")
-        elif read is None and now_us >= self._demand_us:
-            self._demand_us = now_us + DEMAND_US
+        if self._cursor is None and self._read is None and driver.now_us() >= self._demand_us:
+            self._demand_us = driver.now_us() + DEMAND_US
             driver.post(DemandFresh(self._began_us))
         return self._cursor
+
+    def wake_s(self, now_us: int) -> float | None:
+        """Return the trio time of the next `look` if no turn comes before, or None if the reader has waited too long.
+
+        The wait for a quorum, and then that for the disk, each count from their first call. A consumer may have been
+        busy with its entries for much longer.
+        """
+        self._deadline_us = min(self._deadline_us, now_us + self._timeout_us)
+        demand_us = self._demand_us if self._cursor is None and self._read is None else NEVER
+        return min(demand_us, self._deadline_us) / 1e6 if now_us < self._deadline_us else None

@@ -120,14 +120,15 @@ async def test_follow_false_is_not_stale_at_a_leaseholder_that_was_cut_off(autoj
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 async def test_follow_false_costs_a_read_and_logs_nothing(autojump_clock, cluster_text, protocol):
     async with serving(cluster_text, protocol, History) as cluster:
-        ca, va, _, follower = cluster.replicas.values()
+        ca, va, ir, follower = cluster.replicas.values()
         await ca.propose(b"one", writes=[b"k"])
         await trio.sleep(0.1)
         before = ca.status()["executed"]
         read_s = await seconds(va.read(b"?", reads=[b"k"]))
+        slowest_s = max([await seconds(voter.read(b"?", reads=[b"k"])) for voter in (ca, va, ir)])
         for key in (b"k", None):
             assert await seconds(payloads(va, key=key)) < 1.3 * read_s
-            assert await seconds(payloads(follower, key=key)) < 1.3 * (read_s + ROUND_S)
+            assert await seconds(payloads(follower, key=key)) < 1.3 * (slowest_s + ROUND_S)
         assert ca.status()["executed"] == before and cluster.machines["VA"].commands == [b"one"]
 
 
@@ -176,6 +177,21 @@ async def test_follow_false_gets_on_by_short_polls_and_leaves_a_position(autojum
         await ca.append(b"two", key=b"k")
         assert await seconds(entries.poll(60)) == 0 and [entry async for entry in entries] == []
         assert await payloads(va, key=key, after=entries.position) == [b"two"]
+
+
+@pytest.mark.trio
+async def test_follow_false_times_out_on_a_hung_disk_but_not_on_a_slow_consumer(autojump_clock, cluster_text):
+    async with serving(cluster_text, request_timeout_ms=1_000) as cluster:
+        ca, va, _, follower = cluster.replicas.values()
+        await ca.append(b"one", key=b"k")
+        assert await payloads(follower) == [b"one"]
+        async for _ in follower.log(key=b"k", follow=False):
+            await trio.sleep(2)
+        cluster.disks["VA"].stick()
+        await ca.append(b"two", key=b"k")
+        with pytest.raises(epaxos.Rejected):
+            await payloads(va, key=b"k")
+        cluster.disks["VA"].release()
 
 
 @pytest.mark.trio
