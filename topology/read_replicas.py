@@ -16,7 +16,7 @@ from epaxos.topology.matrix import Matrix
 
 @dataclass(frozen=True, kw_only=True)
 class ReadReplicas:
-    """The read replicas beside some voters. Latencies are means over the clients, in microseconds."""
+    """The read replicas alongside some voters. Latencies are means over the clients, in microseconds."""
 
     sites: tuple[str, ...]
     stale_read_us: float

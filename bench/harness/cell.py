@@ -87,7 +87,8 @@ class Cell:
     """The result of one cell."""
 
     sites: tuple[SiteResult, ...]
-    """Each site beside its bound. Empty for a protocol without a model of its latency, and under a `Placement`."""
+    """Each site compared with its bound. Empty for a protocol without a model of its latency, and under a
+    `Placement`."""
     leader: str | None
     """The leader, or None if the protocol has none. The bounds of the sites are those under this leader."""
     loaded: Loaded

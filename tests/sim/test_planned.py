@@ -68,7 +68,7 @@ def test_the_printed_command_measures_what_the_plan_computes(seed, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_advice_of_a_flexible_quorum_is_measured_with_it_beside_every_protocol():
+def test_the_advice_of_a_flexible_quorum_is_measured_with_it_alongside_every_protocol():
     choices, cells = measure(
         ["gryff5", "--protocols", "all", "--replicas", "5", "--clients", "IR=9,VA"], "--seconds", "3"
     )

@@ -99,7 +99,7 @@ class EventTrace:
         self._clocks[me] = mono_us
 
     def corrupted(self, me: ReplicaId, key: bytes, flaw: Flaw | None) -> None:
-        """Record that a stored record is damaged, or sound again."""
+        """Record that a stored record is damaged, or intact again."""
         self.events.append(events.Corrupt(me, key, flaw))
 
     def cut(self) -> None:
@@ -150,7 +150,7 @@ class EventTrace:
             case Scrubbed(is_whole):
                 yield events.EndScrub(me, is_whole)
             case Version() | Change() | PeerEpoch() | PeerHealth() | PullFrom() | GiveUpLeases():
-                pass  # a run on tape has one release and one epoch
+                pass  # a recorded run has one release and one epoch
             case Clock():
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case (

@@ -249,7 +249,7 @@ def of_django(tmp_path_factory):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_machines_agree_with_plain_sqlite(seed, of_django, tmp_path):
     first, is_bootstrapped = shutil.copy(of_django, tmp_path / "old.db"), seed % 2
-    if is_bootstrapped:  # VACUUM moves each virtual table behind its inner tables
+    if is_bootstrapped:  # VACUUM moves each virtual table after its inner tables
         with closing(sqlite3.connect(first)) as old:
             old.executescript(";".join([SCHEMA, "INSERT INTO notes VALUES ('ant')", "ANALYZE", NO_SAMPLES, "VACUUM"]))
     with closing(History(seed, tmp_path, first)) as history:

@@ -331,7 +331,7 @@ def replies(machine, commands, *, waits):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds SQLite's descriptors in /proc")
-def test_a_machine_whose_disk_fails_agrees_with_its_sound_peer_or_stops(tmp_path_factory):
+def test_a_machine_whose_disk_fails_agrees_with_its_healthy_peer_or_stops(tmp_path_factory):
     counts = sum((with_a_failing_disk(seed, tmp_path_factory.mktemp("disk")) for seed in range(30)), Counter())
     assert min(counts["stopped"], counts["agreed"], counts["outlived"]) > 3
 
