@@ -30,7 +30,7 @@ def many(seeds: Sequence[int], *, load: str | None, jobs: int, console: Console)
 
 
 def one(seed: int, *, load: str | None, trace: bool, console: Console) -> int:
-    """Run one seed and print its story. With `trace` the story has the event logs of the replicas."""
+    """Run one seed and print its trace. With `trace` the trace has the event logs of the replicas."""
     result = run_seed(run, seed, load=load, trace=trace)
     console.result(result._asdict(), "\n".join([*result.story, result.violation or "no violation"]))
     return EXIT_FAILED if result.violation else console.exit_done

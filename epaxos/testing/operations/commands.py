@@ -1,4 +1,4 @@
-"""Run a command line of `epaxos` as a task, beside all others.
+"""Run a command line of `epaxos` as a task, alongside all others.
 
 A command blocks in `trio.run`, which cannot nest. So that call is deferred: it unwinds the command, its function is
 awaited, and the command runs again from its start, where the same call now returns the outcome. Commands only read

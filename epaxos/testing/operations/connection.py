@@ -24,7 +24,7 @@ class Path:
     is_silent: bool = False
     """True while nothing arrives, and nothing breaks."""
     packet_bytes_max: int = sys.maxsize
-    """Larger data never arrives, and so nothing behind it in its connection does."""
+    """Larger data never arrives, and so nothing after it in its connection does."""
     is_blocked: bool = False
     """True while connections in this direction are refused."""
     calls: list[Socket] = field(default_factory=list)
@@ -140,7 +140,7 @@ class Socket(trio.abc.Stream, Transport):
         if self._is_broken:
             raise trio.BrokenResourceError("Connection reset by peer")
 
-    # -- as the carrier of an endpoint
+    # -- as the transport of an endpoint
 
     async def carry(self, endpoint: Endpoint, rest: bytes = b"") -> str:
         """As `endpoint.carry`."""

@@ -96,7 +96,7 @@ _NEEDS: Final = {
 }
 _CHANGES: Final = ("add", "remove", "replace", "switch the protocol")
 _BESIDE: Final = ("back up", "bring keys back", "change the leases", "change the users")
-"""The steps that may run beside each other, or beside a change."""
+"""The steps that may run alongside each other, or alongside a change."""
 CHAINS: Final = {
     "lose a disk": ("replace", "replace", "remove", "back up"),
     "stop": ("remove", "replace", "rolling restart", "back up", "checkpoint"),
@@ -111,7 +111,7 @@ CHAINS: Final = {
     "damage a snapshot": ("damage a snapshot", "restart"),
     "move a disk": ("distribute the file", "back up", "rolling restart"),
 }
-"""What tends to follow a mishap."""
+"""What tends to follow a fault."""
 
 
 class Result(NamedTuple):

@@ -1,4 +1,4 @@
-"""The world of one seed: hosts, the cluster in use, its clients, what is broken, and the story so far."""
+"""The world of one seed: hosts, the cluster in use, its clients, what is broken, and the trace so far."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Feature(enum.Enum):
 
 
 class Trouble(NamedTuple):
-    """A fault that lasts until it is mended."""
+    """A fault that lasts until it is healed."""
 
     kind: str
     hosts: tuple[Host, ...]
@@ -63,7 +63,7 @@ class Trouble(NamedTuple):
 
 
 class World:
-    """Everything that the steps of one seed share. With `trace` the story has the events of the replicas."""
+    """Everything that the steps of one seed share. With `trace` the trace has the events of the replicas."""
 
     def __init__(
         self, program: Program, seed: int, nursery: trio.Nursery, trace_lines: list[str], *, trace: bool
@@ -99,7 +99,7 @@ class World:
         self.has_several_kinds = False
         """True while two steps run at once. Either may then be refused."""
         self.is_calm = False
-        """True at the end: no accident strikes, and the clients rest."""
+        """True at the end: no accident is injected, and the clients rest."""
         self._has_listen = rng.random() < 0.3
         self._limits = f"request_timeout_ms = {TIMEOUT_S * 1_000}\ncheckpoint_bytes = 65536\n"
         self._limits += "retry_ms = 200\n"  # fewer heartbeats make a seed cheaper
@@ -109,7 +109,7 @@ class World:
         self._victim: Host | None = None
 
     def switch_on(self, features: list[Feature]) -> None:
-        """Choose the features, before the first cluster is founded. An object has no users."""
+        """Choose the features, before the first cluster is bootstrapped. An object has no users."""
         is_object = Feature.OBJECT in features
         self.features = [each for each in features if not (is_object and each in (Feature.USERS, Feature.ROUNDS))]
         self.tell(f"-- with {', '.join(each.value for each in self.features) or 'no feature'}")
@@ -118,7 +118,7 @@ class World:
             self.has_password, self.users = True, {"ann": ("write", "word0"), "bob": ("read", "word0")}
 
     def has_accident(self, share: float) -> bool:
-        """Draw whether an accident strikes the next command."""
+        """Draw whether an accident hits the next command."""
         return self.rng.random() < share and not (self.has_several_kinds or self.is_calm)
 
     def victim(self, hosts: Sequence[Host]) -> Host:
@@ -128,7 +128,7 @@ class World:
         return self._victim
 
     def tell(self, text: str) -> None:
-        """Add a line to the story."""
+        """Add a line to the trace."""
         self.trace_lines.append(f"{trio.current_time():7.3f}  {text}".rstrip())
 
     # ------------------------------------------------------------------------------------------------ hosts and files
@@ -242,7 +242,7 @@ class World:
         if process.code:
             self.tell(f"{host} exits with {process.code}  {process.last_words}")
             if not (process.may_fail or self.troubles_of(host, "client port taken")):
-                raise Violation(f"a sound replica stops: {host}, with {process.last_words}")
+                raise Violation(f"a healthy replica stops: {host}, with {process.last_words}")
 
     async def stop(self, *hosts: Host) -> None:
         """Stop the replicas of these hosts, with SIGTERM or by a power cut."""
@@ -342,7 +342,7 @@ class World:
     def heal(self, troubles: Iterable[Trouble]) -> None:
         """End these faults."""
         for each in list(troubles):
-            self.tell(f"mended {each}")
+            self.tell(f"healed {each}")
             self.troubles.remove(each)
             each.heal()
 

@@ -91,7 +91,7 @@ def test_gaps_are_judged_apart_while_a_site_is_dead_and_after_its_restart(
     ("every_us", "silent_us", "answer"),
     [(25_000, 0, True), (25_000, 200_000, False), (200_000, 0, None), (200_000, 400_000, False)],
 )
-def test_a_pause_of_the_load_is_no_verdict(every_us: int, silent_us: int, answer: bool | None) -> None:
+def test_a_pause_of_the_load_is_not_a_verdict(every_us: int, silent_us: int, answer: bool | None) -> None:
     outage = Outage(site="OR", killed_us=1_000_000, restarted_us=2_000_000, serving_us=2_500_000, until_us=3_000_000)
     due = dict.fromkeys(((site, OTHER) for site in MATRIX.sites), range(0, 3_000_000, every_us))
     answers = {key: [Answer(at, silent_us * (at > 1_000_000)) for at in times] for key, times in due.items()}
