@@ -93,6 +93,7 @@ def test_a_host_without_zone_files_has_the_zones_and_no_name_fails_it():
         host_failures.zone_names.cache_clear()
 
 
+@pytest.mark.filterwarnings("ignore:Support for non-ascii encoding names")  # since Python 3.15
 def test_a_missing_codec_fails_the_host_and_no_name_does_on_a_whole_one(monkeypatch):
     monkeypatch.setattr(encodings, "_cache", {})
     with monkeypatch.context() as patch:
