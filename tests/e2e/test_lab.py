@@ -224,7 +224,7 @@ def test_old_packets_neither_cross_a_cut_nor_stall_a_healed_link(lab: Lab, slow:
 
 
 def test_a_measurement_allows_for_jitter_reordering_and_rates(lab: Lab) -> None:
-    lab.impose("A-B delay=0ms jitter=2ms, A-C delay=100ms jitter=20ms, B-C reorder=10% rate=50kbit")
+    lab.impose("A-B delay=0ms jitter=2ms, A-C delay=100ms jitter=20ms, B>C reorder=10%, C>B rate=50kbit")
     assert not lab.off(lab.measure())
 
 

@@ -149,3 +149,11 @@ def test_pipelines_record_each_command_with_its_kind_and_its_wait_for_the_next_m
     assert set(tally.lag_us) == {0} and tally.failed == 0
     names = [command[0] for at_s, command in server.seen if at_s >= BEGINS_S + 0.000_5]
     assert (names.count(b"GET"), names.count(b"SET")) == (135, 165)
+
+
+def test_a_comparison_shows_no_p99_below_its_median():
+    """The far site has so few commands that the p99 of all leaves it out. The mean of the medians does not."""
+    near, far = Seen([(at, 0, False) for at in range(2_000)], 0), Seen([(0, 200_000, False)], 0)
+    placement = planned(MATRIX, spec_of("epaxos"), MATRIX.sites, {"CA": 999, "IR": 1}, WRITES, quorum=None)[None]
+    writes = summed(MATRIX, "epaxos", None, LOAD, {"CA": near, "IR": far}, placement).kinds["writes"]
+    assert (writes.p50, writes.p99, writes.p99_interval) == (200, None, None)
