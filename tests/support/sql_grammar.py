@@ -58,6 +58,7 @@ _RULES = {
     "NODE": "node|node|node|leaf",
     "SHAPE": "(id INTEGER PRIMARY KEY <CLAUSE>, slug UNIQUE <CLAUSE>, up REFERENCES <NODE> ON DELETE <ACTION> <DEFER>)|"
     "(id INTEGER PRIMARY KEY, slug UNIQUE <CLAUSE>, up REFERENCES <NODE> ON DELETE SET NULL <DEFER>)|"
+    "(id INTEGER PRIMARY KEY, slug UNIQUE, up REFERENCES node ON DELETE SET NULL DEFERRABLE INITIALLY DEFERRED)|"
     "(id PRIMARY KEY, slug, up REFERENCES <NODE> ON DELETE <ACTION> ON UPDATE <ACTION> <DEFER>, "
     "UNIQUE (slug, up) <CLAUSE>) WITHOUT ROWID",
     "GRAFT": "INSERT <OR> INTO <NODE> VALUES (<ID>, <SLUG>, <UP>)|REPLACE INTO <NODE> VALUES (<ID>, <SLUG>, <UP>)|"
@@ -160,9 +161,11 @@ def _of_trees(rng):
     while True:
         if (draw := rng.random()) < 0.06:
             yield ["<HOOK>"]
-        elif draw < 0.25:  # a child comes before its parent
-            child, parent = rng.sample(range(1, 12), 2)
+        elif draw < 0.2:  # children come before their parent
+            first, child, parent = rng.sample(range(1, 30), 3)
+            yield [f"INSERT {rng.choice(['OR REPLACE', '<OR>'])} INTO node VALUES ({first}, NULL, {parent})"]
             yield [f"INSERT INTO node VALUES ({each}, NULL, {up})" for each, up in ((child, parent), (parent, "NULL"))]
+            yield [f"INSERT INTO node VALUES ({child + 30}, NULL, {rng.randrange(60)})"] if draw < 0.15 else ["<GRAFT>"]
         else:
             yield ["<GRAFT>"] * rng.choice([1, 1, 1, 2, 3])
 
@@ -177,8 +180,15 @@ def _of_notes(rng):
 def _of_names(rng):
     """Schemas that a snapshot may get wrong."""
     while True:
-        if (draw := rng.random()) < 0.005:
+        if (draw := rng.random()) < 0.015:
             yield _WIDE
+        elif draw < 0.15:
+            table = grow(rng, "g_<SUFFIX>")
+            yield [
+                *(f"DROP TABLE IF EXISTS {each}" for each in ("g", table)),
+                *(f"CREATE TABLE {table} (a)", f"CREATE INDEX {table}_a ON {table} (a)"),
+                "CREATE VIRTUAL TABLE g USING fts5(a <OPTION>)",
+            ]
         else:
             yield ["<LOOKALIKE>"] if draw < 0.6 else ["<QUOTED>"] if draw < 0.8 else ["ALTER TABLE <T> <NAMING>"]
 
