@@ -268,7 +268,9 @@ async def test_stale_queries_take_no_turn_and_count_in_the_status(autojump_clock
         with monkeypatch.context() as patch:
             patch.setattr(replica.dispatcher, "read_here", None)
             assert [await ask() for _ in range(10)] == [[(0,)]] * 10
-        assert replica.status()["unlogged_reads"] == before + 10
+            with pytest.raises(epaxos.Refused, match=r"^no such table: jobs$") as raised:
+                await handles["CA"].query("SELECT * FROM jobs", stale=True)
+        assert raised.value.sqlite_errorname == "SQLITE_ERROR" and replica.status()["unlogged_reads"] == before + 11
         for _ in range(300):
             await trio.sleep(0.5)
             await ask()
