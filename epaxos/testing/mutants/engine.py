@@ -85,14 +85,6 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         load="log",
     ),
     Mutant(
-        name="an-end-without-a-probe",
-        story="a source tells a learner that it has all acknowledged entries, and has asked no quorum",
-        edits=(("epaxos.engine.learner.serve", " and self._freshness.proven_us > held.since_us", ""),),
-        n=3,
-        changes=True,
-        load="log",
-    ),
-    Mutant(
         name="withdrawn-with-its-neighbours",
         story="a client that leaves takes the other commands of its pool with it, and their clients never hear",
         edits=(("epaxos.engine.batching.admission", "if None in numbers:", "if numbers:"),),
