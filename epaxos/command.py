@@ -52,9 +52,12 @@ TIMED_VERSION: Final = 2
 LAST_VERSION: Final = 6
 """The last cluster version that changed the result of a command."""
 _VERSIONS: Final = (VERSION, TIMED_VERSION, 3, LAST_VERSION)
-"""The batch versions that exist. A release refuses a version that it does not know, so no other is ever written."""
+"""The versions of the batch format that exist.
+
+A release refuses a batch version that it does not know, so no other version is ever written.
+"""
 _OF_CLUSTER: Final = tuple(max(v for v in _VERSIONS if v <= max(at, TIMED_VERSION)) for at in range(LAST_VERSION + 1))
-"""Indexed by cluster version: the version that new batches get."""
+"""Indexed by cluster version: the batch format version that new batches get."""
 TIME_MAX: Final = (1 << 48) - 1
 """The latest time that a batch header can hold, in milliseconds since 1970. The earliest is 1, since 0 means no
 time."""
@@ -71,17 +74,20 @@ _HEADERS_BYTES: Final = HEADER.size + PACKED_HEADER.size
 _FIRST_OP: Final = PACKED_HEADER.size + ENTRY.size - 2
 
 READ: Final = 0x01
-"""The entry only reads its key (shared). Without this flag it writes the key (exclusive)."""
+"""A flag of a command's entry: the entry only reads its key. Without this flag it writes the key."""
 CONT: Final = 0x02
-"""The entry belongs to the same command as the one before it."""
+"""A flag of a command's entry: the entry belongs to the same command as the previous entry."""
 WHOLE: Final = 0x04
-"""The entry touches the whole state. It conflicts with everything, or with every write if it is also `READ`."""
+"""A flag of a command's entry: the entry touches the whole state.
+
+It conflicts with everything, or with every write if it is also `READ`.
+"""
 RESERVED: Final = 0x08
 OPTION_1: Final = 0x10
 OPTION_2: Final = 0x20
 OPTION_3: Final = 0x40
 OPTION_4: Final = 0x80
-"""The upper four bits modify the operation. Only the state machine knows their meaning."""
+"""The upper four bits of an entry's flags modify its operation. Only the state machine knows their meaning."""
 OPTIONS: Final = OPTION_1 | OPTION_2 | OPTION_3 | OPTION_4
 
 SESSION_OPEN_OP: Final = 0xFD
@@ -101,7 +107,10 @@ state machine never sees it."""
 MAX_KEY_BYTES: Final = 0xFFFF
 MAX_ENTRIES: Final = 1 << 16
 MAX_PACKED_BYTES: Final = 1 << 26
-"""These three are the limits of the binary format. `Config.limits` has the smaller limits that a cluster enforces."""
+"""The limits of the binary format on a key's length, and on the entries and bytes of a packed buffer.
+
+`Config.limits` has the smaller limits that a cluster enforces.
+"""
 
 
 @quick
@@ -225,7 +234,7 @@ class Batch:
 
     @property
     def version(self) -> int:
-        """The version in the header. Commands have the same results under 1 and 2."""
+        """The batch format version in the header. Commands have the same results under versions 1 and 2."""
         return self.data[0]
 
     @property
@@ -235,12 +244,12 @@ class Batch:
 
     @property
     def is_barrier(self) -> bool:
-        """True if the batch is a Barrier, which is always alone in its batch."""
+        """True if the batch is a Barrier, a command that is ordered against all others and is alone in its batch."""
         return is_barrier(self.data, HEADER.size)
 
     @property
     def barrier_payload(self) -> bytes:
-        """The payload of a Barrier batch, which is meant for the session table."""
+        """The payload of a batch that is a Barrier. The engine's table of client sessions reads it."""
         return self.data[HEADER.size + PACKED_HEADER.size + ENTRY.size :]
 
     def __eq__(self, other: object) -> bool:

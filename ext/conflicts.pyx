@@ -43,19 +43,21 @@ from layout cimport (
 
 cdef enum:
     CHUNK = 32  # how many keys are looked up together, so that their cache misses overlap
-    CARRY = 8  # during a resize: how many words of the old table are copied for each key that is registered
-    SWEEP = 4  # during a sweep: how many blocks are checked for each key that is registered
-    SEGMENT_BITS = 12  # a segment holds 2**SEGMENT_BITS blocks
-    FIRST_BITS = 8  # the smallest table has 2**FIRST_BITS words
+    CARRY = 8  # while the hash table is resized: how many old words are copied for each key that is registered
+    SWEEP = 4  # during garbage collection: how many stored keys are checked for each key that is registered
+    SEGMENT_BITS = 12  # the keys' blocks are allocated in segments of 2**SEGMENT_BITS blocks
+    FIRST_BITS = 8  # the smallest hash table has 2**FIRST_BITS words
     LAST_BITS = 32  # the largest table has 2**LAST_BITS words, since a word holds only 32 bits of the hash
-    SINGLE = 1  # tag bit of `Block.row`: the word holds one column and its slot. An address never has this bit set
-    COLUMN_BITS = 6  # the width of the column number in such a word, just above the tag bit
-    SLOT_SHIFT = 1 + COLUMN_BITS  # the slot takes the remaining high bits of the word
+    SINGLE = 1  # set in `Block.row` if it holds one column and its slot inline. A row's address never has this bit
+    COLUMN_BITS = 6  # the width in bits of the column number in an inline `Block.row`, just above the SINGLE bit
+    SLOT_SHIFT = 1 + COLUMN_BITS  # in an inline `Block.row`, the slot takes the bits above the column number
 
 
 cdef struct Block:
     uint64_t key_hash  # the 64-bit hash that stands for the key
-    uint64_t row  # 0 if empty; `slot << SLOT_SHIFT | column << 1 | SINGLE`; or the address of 2n slots (owned)
+    # The key's highest slots: 0 if none; inline as `slot << SLOT_SHIFT | column << 1 | SINGLE`; or the address of 2n
+    # slots (owned).
+    uint64_t row
 
 cdef uint32_t NO_BLOCK = 0xFFFFFFFF  # in place of a block number: the key has no block
 cdef uint64_t MAX_SLOT = (<uint64_t>1 << 62) - 1  # the highest slot that an id may have, as in ids.py
@@ -86,19 +88,19 @@ cdef inline void raise_slot(uint64_t *highest, uint64_t slot) noexcept nogil:
 
 
 cdef inline int column_of(uint64_t row) noexcept nogil:
-    """Return the column number in a row word that has the SINGLE tag, or 0 for an empty row."""
+    """Return the column number from a `Block.row` that holds one column inline (SINGLE), or 0 for an empty row."""
     return row >> 1 & ((1 << COLUMN_BITS) - 1)
 
 
 cdef inline uint64_t *columns_of(uint64_t row) noexcept nogil:
-    """Return the full row that a row word points to, borrowed from its block. NULL if it is empty or tagged SINGLE."""
+    """Return the 2n slots that a `Block.row` points to, borrowed from its block. NULL for an empty or inline row."""
     return NULL if row & SINGLE else <uint64_t *><uintptr_t>row
 
 
 cdef inline int raise_column(Block *block, int column, uint64_t slot, int n) except -1:
-    """Raise one column of a key's row to at least `slot`.
+    """Raise a key's highest slot in one column (a lane's writes, or its reads) to at least `slot`.
 
-    If the result does not fit into the tagged word, allocate a full row, which the block then owns.
+    If the result does not fit inline into `block.row`, allocate a full row of 2n slots, which the block then owns.
     """
     cdef uint64_t row = block.row
     cdef uint64_t *slots = columns_of(row)
@@ -132,16 +134,18 @@ cdef class ConflictIndex:
 
     cdef int n  # the number of lanes
     cdef int bits  # log2 of the number of words in `table`
-    cdef size_t keys  # the number of keys, and so of blocks
+    cdef size_t keys  # the number of keys in the index. Each key has one block
     cdef uint64_t *table  # the hash table from key hash to block number. Owned
     cdef uint64_t *old  # the previous table during a resize, else NULL. Owned
     cdef int old_bits  # log2 of the number of words in `old`
-    cdef size_t carried  # how many words of `old` have been copied to `table`
-    cdef size_t unswept  # the sweep has yet to check the blocks below this number; 0 if no sweep is running
-    cdef Block **segments  # the segments of blocks, NULL where unused. The array and each segment are owned
-    cdef size_t segments_room  # the capacity of `segments`
-    cdef uint64_t *all  # a row over all instances. Owned: a block of 7n words, which the next four point into
-    cdef uint64_t *whole  # a row over the commands that touch the whole state
+    cdef size_t carried  # during a resize: how many words of the hash table `old` have been copied to `table`
+    cdef size_t unswept  # garbage collection has yet to check the blocks below this number; 0 if it is not running
+    cdef Block **segments  # the arrays that hold the keys' blocks, NULL where unused. Owned, as is each array
+    cdef size_t segments_room  # how many pointers the array `segments` has room for
+    # Each lane's highest write and read slot, over all instances. Owned: 7n words, which the next four fields point
+    # into.
+    cdef uint64_t *all
+    cdef uint64_t *whole  # each lane's highest write and read slot among commands that touch the whole state
     cdef uint64_t *low_watermark  # n slots: instances up to these are garbage-collected, and never reported
     cdef uint64_t *deps  # n slots of scratch space: the result of `find_conflicts`
     cdef uint64_t *given  # n slots of scratch space: the vector that `check_vector` validated last
@@ -177,7 +181,10 @@ cdef class ConflictIndex:
         free(self.found)
 
     def lead(self, id_, batch):
-        """Register a new instance at its coordinator, and return its `initDep`: its conflicts in all lanes."""
+        """Register a new instance at its coordinator, and return the dependencies to propose for it (`initDep`).
+
+        They are the highest conflicting slot of each lane.
+        """
         cdef int lane = self.check_id(id_)
         cdef uint64_t slot = id_[1]
         if slot <= max(self.all[lane], self.all[self.n + lane], self.low_watermark[lane]):
@@ -217,14 +224,20 @@ cdef class ConflictIndex:
         return self.deps_tuple()
 
     def garbage_collect(self, tuple low_watermark not None):
-        """Stop reporting the ids up to `low_watermark`, and begin a sweep that frees their keys, unless one runs."""
+        """Stop reporting the ids up to `low_watermark` as conflicts.
+
+        Also begin a sweep that frees the keys which only those ids touch, unless a sweep is already running.
+        """
         self.check_vector(low_watermark)
         raise_to(self.low_watermark, self.given, self.n)
         if not self.unswept:
             self.unswept = self.keys
 
     def tidy(self, uint32_t count):
-        """Advance the current resize or sweep by about `count` keys. Halve the table if a sweep leaves it sparse."""
+        """Do about `count` keys' worth of pending work: resizing the hash table, or freeing garbage-collected keys.
+
+        Halve the table if it is sparse once all those keys are freed.
+        """
         if self.old != NULL:
             self.carry(CARRY * <size_t>count)
         if self.old == NULL and self.unswept:
@@ -339,7 +352,10 @@ cdef class ConflictIndex:
                 prefetch(columns_of(self.block(found[i]).row) + 2 * self.n - 1)
 
     cdef inline uint64_t likely_word(self, uint64_t mix) noexcept nogil:
-        """Guess a key's table word for prefetching: the first whose hash bits match `mix`, or 0. Reads no block."""
+        """Guess which table word belongs to a key, for prefetching: the first whose hash bits match `mix`, or 0.
+
+        The guess is not checked against the key's block, which would be a cache miss.
+        """
         cdef size_t mask = (<size_t>1 << self.bits) - 1, i = mix >> (64 - self.bits)
         while self.table[i] and (self.table[i] ^ mix) >> 32:
             i = (i + 1) & mask
@@ -360,14 +376,15 @@ cdef class ConflictIndex:
         return NO_BLOCK
 
     cdef inline Block *block(self, uint32_t number) noexcept nogil:
-        """Return the block with this number, borrowed from its segment. `drop` may move or free it."""
+        """Return the block with this number, borrowed from its segment. A later `drop` may move or free it."""
         return self.segments[number >> SEGMENT_BITS] + (number & ((1 << SEGMENT_BITS) - 1))
 
     cdef void raise_deps(self, const Entry *entries, uint32_t count, const uint32_t *found) noexcept nogil:
         """Raise `self.deps` to cover the conflicts of `count` entries, whose block numbers are in `found`.
 
-        A read conflicts with the write columns of its row, and a write with all columns. An entry for the whole state
-        uses the row `all`. Every entry is also checked against the row `whole`.
+        Each key has a row with every lane's highest write slot and read slot. A read conflicts with the write slots,
+        and a write with both. An entry that touches the whole state uses `self.all` as its row. Every entry is also
+        checked against `self.whole`, the row of the commands that touch the whole state.
         """
         cdef int n = self.n
         cdef const uint64_t *slots
@@ -397,7 +414,10 @@ cdef class ConflictIndex:
             raise_to(self.deps, self.whole + n, n)
 
     cdef int add(self, const unsigned char *packed, int lane, uint64_t slot) except -1:
-        """Record `slot` in the row of every key of a batch. `find_conflicts` must have run on it with `insert`."""
+        """Record that `slot` of `lane` touches each key of a batch.
+
+        `find_conflicts` must have run on the batch with `insert`, so that `self.found` has the block of each key.
+        """
         cdef uint32_t n = entry_count(packed), i
         cdef const Entry *entries = entry_table(packed)
         cdef int column
@@ -411,7 +431,7 @@ cdef class ConflictIndex:
         return 0
 
     cdef void sweep(self, size_t count) noexcept nogil:
-        """Check the next `count` blocks of the sweep, and drop those with no slot above the low watermark."""
+        """Check the next `count` keys for garbage collection, and drop those with no slot above the low watermark."""
         cdef size_t part, i, _i
         while count and self.unswept:
             part = min(<size_t>CHUNK, count, self.unswept)
@@ -425,7 +445,7 @@ cdef class ConflictIndex:
             count -= part
 
     cdef inline void prefetch_word(self, uint32_t number) noexcept nogil:
-        """Ask the CPU to load the home position of a block's table word, which `drop` may need soon."""
+        """Prefetch the hash table word at which the lookup of this block's key begins, since `drop` may need it."""
         prefetch(self.table + (mixed(self.block(number).key_hash) >> (64 - self.bits)))
 
     cdef void drop(self, uint32_t number) noexcept nogil:

@@ -58,25 +58,25 @@ cdef class GraphExecutor(Lanes):
 
     cdef bint begun  # `decide` has been called, so it is too late for `resume` and `restore`
     cdef Py_ssize_t waiting_  # the number of instances that are decided and not executed
-    cdef int64_t *reach  # by lane: the highest dependency of any node that was ever parked. Owned: 2n words
-    cdef int64_t *seen  # by lane: the slot up to which `gap` has searched. Points to the second half of `reach`
-    cdef list nodes  # by lane: a dict from slot to Node, which owns the node
-    cdef list wait_lists  # by lane: a dict from slot to the wait lists to wake once the lane is known up to that slot
-    cdef list awaited_slots  # by lane: the keys of that `wait_lists` dict, as a min-heap
-    cdef list gaps  # by lane: the set of unknown slots up to `seen`
-    cdef list ready  # the work queue of `drain`: pairs of a node and the woken wait list that it owns, or None
-    cdef set wanted  # the ids that are known but undecided, and that a parked node depends on
-    cdef tuple missing_  # the cached result of `missing`, or None if it must be computed again
+    cdef int64_t *reach  # by lane: the highest slot that any parked node has ever depended on. Owned: 2n words
+    cdef int64_t *seen  # by lane: how far `gap` has searched for unknown slots. Points to the second half of `reach`
+    cdef list nodes  # by lane: a dict from slot to Node. These dicts hold the references that keep the nodes alive
+    cdef list wait_lists  # by lane: slot -> the wait lists to wake once all instances up to that slot are known
+    cdef list awaited_slots  # by lane: a min-heap of the slots that are keys in the lane's `wait_lists` dict
+    cdef list gaps  # by lane: the set of slots up to `seen` whose batches this replica does not know yet
+    cdef list ready  # the nodes that `drain` must walk from, each with the list of nodes that waited for it, or None
+    cdef set wanted  # the undecided ids whose batch is known, and whose decision some blocked node waits for
+    cdef tuple missing_  # the cached result of the method `missing`, or None if it must be computed again
 
     cdef Table keys  # from key hash to the nodes that touch the key. Owns its buckets and their key indexes
-    cdef KeyIndex *whole  # the nodes that touch the whole state instead of single keys. Owned
-    cdef KeyIndex *all  # all nodes; a node counts as a writer here if it writes anything. Owned
+    cdef KeyIndex *whole  # the index of the nodes that touch the whole state instead of single keys. Owned
+    cdef KeyIndex *all  # the index of all nodes; a node counts as a writer here if it writes any key. Owned
 
-    cdef uint64_t stamp  # the number of the current walk. A node or slot list with an older stamp is unvisited
-    cdef list path  # the depth-first path from the root, in place of recursion
+    cdef uint64_t stamp  # the number of the current graph search. A node or slot list with an older stamp is unvisited
+    cdef list path  # the depth-first path from the root to the current node. It replaces a recursion's call stack
     cdef list stack  # Tarjan's stack: the visited nodes whose SCC is still open
-    cdef list visited  # the nodes of the current walk, by Tarjan index
-    cdef list closed  # the nodes whose SCC this walk has closed. They stay in the key indexes until the walk ends
+    cdef list visited  # the nodes that the current run of Tarjan's algorithm has visited, by Tarjan index
+    cdef list closed  # the nodes of the SCCs that this search has completed. They stay indexed until the search ends
 
     def __cinit__(self, int n):
         """Allocate empty structures for `n` lanes. Cython has already run `Lanes.__cinit__`, and zeroed all fields."""
@@ -109,7 +109,7 @@ cdef class GraphExecutor(Lanes):
         free_key_index(self.whole, self.n)
         free_key_index(self.all, self.n)
 
-    # ----------------------------------------------------------------------------------------------------- the contract
+    # -------------------------------------------------------------------------- the methods of the `Executor` interface
 
     def learn(self, id_, batch):
         """Record which keys an undecided instance touches. Does nothing if the instance is already known."""
@@ -166,7 +166,10 @@ cdef class GraphExecutor(Lanes):
                 self.execute(lane, slot, <Node>(<dict>self.nodes[lane]).get(id_[1]))
 
     def missing(self):
-        """Return the unknown and undecided ids that parked nodes depend on, sorted, for the protocol to fetch."""
+        """Return the ids that block execution because their batch or decision is missing here, sorted.
+
+        The protocol fetches these ids from peers.
+        """
         cdef int lane
         if self.missing_ is None:
             unknown = {InstanceId(self.epoch, slot, lane) for lane in range(self.n) for slot in self.gap(lane)}
@@ -178,7 +181,11 @@ cdef class GraphExecutor(Lanes):
         return self.waiting_
 
     def reached(self, order, batch):
-        """True if all ids under the vector `order` are known, and those that conflict with `batch` have executed."""
+        """True if a read of `batch` may run at the position `order`, a vector with one slot for each lane.
+
+        The batches of all instances up to those slots must be known, and those that conflict with `batch` must have
+        executed.
+        """
         cdef Node node = Node.__new__(Node), other
         cdef KeyIndex *key_index
         cdef uintptr_t tagged_ptr
@@ -231,19 +238,19 @@ cdef class GraphExecutor(Lanes):
         return result
 
     cdef Node new_node(self, id_, int lane, int64_t slot, batch):
-        """Return an UNDECIDED node for `batch`. It is not in any index until `add` is called."""
+        """Return an UNDECIDED graph node for `batch`. The node is not in any key index until `add` is called."""
         node = <Node>Node.__new__(Node)
         node.touch(batch)
         node.id, node.lane, node.slot = id_, lane, slot
         return node
 
-    # ----------------------------------------------------------------------------------------------- what becomes known
+    # ------------------------------------------------------------------------------ recording new batches and decisions
 
     cdef bint take_decision(self, id_, payload, order) except -1:
-        """Record one decision. Return True if the instance executed at once, without a walk.
+        """Record one decision. Return True if the instance executed at once, without a search of the graph.
 
-        A NOP does so, and so does a batch that conflicts with no node and has no unknown id under its `deps`. Any other
-        instance is queued in `ready`. A repeated decision is ignored.
+        A NOP executes at once, and so does a batch that conflicts with no node and depends on no unknown instance. Any
+        other instance is queued in `ready`. A repeated decision is ignored.
         """
         cdef int64_t slot
         cdef int lane = self.place(id_, &slot)
@@ -277,7 +284,7 @@ cdef class GraphExecutor(Lanes):
         return False
 
     cdef int execute(self, int lane, int64_t slot, Node node) except -1:
-        """Mark an instance as executed outside of a walk. `node` is None if the instance never had a node."""
+        """Mark an instance as executed without searching the graph. `node` is None if it never had a graph node."""
         if node is not None:
             self.settle(node, EXECUTED)
             self.remove(node)
@@ -376,9 +383,9 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int became_known(self, int lane, int64_t slot) except -1:
-        """Record that a slot is now known or executed, and advance `known[lane]` if the slot was the next one.
+        """Record that a slot's batch is now known or executed, and advance the lane's gapless prefix `known[lane]`.
 
-        Wakes the wait lists that waited for the lane to be known that far.
+        Wakes the nodes that waited for all batches of the lane to be known up to a slot that the prefix now covers.
         """
         cdef int64_t known = self.known[lane]
         cdef WaitList wait_list
@@ -400,13 +407,14 @@ cdef class GraphExecutor(Lanes):
                 self.wake(wait_list.owner, wait_list)
         return 0
 
-    # ---------------------------------------------------------------------------------------------------- conflicts
+    # ---------------------------------------------------------------------------------- finding conflicts between nodes
 
     cdef inline bint conflicts(self, uintptr_t tagged_ptr, bint write, const void *me) noexcept nogil:
         """True if a write of a key (or a read, without `write`) conflicts with a node in the key's `tagged_ptr`.
 
         `me` is NULL, or the borrowed address of the asking node, which is indexed too and must not count. With `me`,
-        any second user of an indexed key counts as a conflict. Such a false alarm only costs a walk.
+        any second user of an indexed key counts as a conflict. Such a false alarm only costs a needless search of the
+        graph.
         """
         cdef const KeyIndex *key_index
         if not tagged_ptr:
@@ -417,7 +425,7 @@ cdef class GraphExecutor(Lanes):
         return tagged_ptr & ~<uintptr_t>WRITES != <uintptr_t>me and (write or tagged_ptr & WRITES)
 
     cdef bint may_conflict(self, Node node, const void *me) noexcept:
-        """True if `node` may conflict with another node. False is certain, so the node can then skip the walk.
+        """True if `node` may conflict with another node. If False, the node can execute without a graph search.
 
         `me` is the node's borrowed address if it is indexed already, else NULL. With NULL the answer is exact.
         """
@@ -437,10 +445,11 @@ cdef class GraphExecutor(Lanes):
         return False
 
     cdef inline KeyIndex *target(self, Node node, uint32_t at, bint *write) noexcept:
-        """Return target number `at` of `node`, borrowed, and set `write[0]` to whether the node writes there.
+        """Return the `at`-th key index that may hold conflicts of `node`. Set `write[0]` if the node writes there.
 
-        Target 0 is `whole`. Target 1 is `all`, if the node touches the whole state. Target 2 + i is the key index of
-        the batch's entry i. The result is NULL if that target does not apply, or if at most one node touches the key.
+        Such an index is a *target*, and the pointer is borrowed. Target 0 is `whole`. Target 1 is `all`, if the node
+        touches the whole state. Target 2 + i is the key index of the batch's entry i. The result is NULL if that target
+        does not apply, or if at most one node touches the key.
         """
         cdef uintptr_t tagged_ptr
         cdef const Entry *entry
@@ -459,12 +468,13 @@ cdef class GraphExecutor(Lanes):
         tagged_ptr = find(&self.keys, entry.key_hash).tagged_ptr
         return <KeyIndex *>(tagged_ptr & ~<uintptr_t>INDEXED) if tagged_ptr & INDEXED else NULL
 
-    # ---------------------------------------------------------------------------------------------------------- waiting
+    # ---------------------------------------------------------------------------- nodes that wait for missing instances
 
     cdef int want(self, KeyIndex *key_index, const int64_t *deps, bint write) except -1:
-        """Record in `key_index` that a parked node waits for the conflicting instances under `deps`.
+        """Record in `key_index` that a blocked node waits for the conflicting instances up to the slots in `deps`.
 
-        Those that are undecided go into `wanted`. The pure twin is `KeyIndex.want`. Both pointers are borrowed.
+        The undecided instances among them go into `wanted`, so that `missing` reports them. The pure twin is
+        `KeyIndex.want`. Both pointers are borrowed.
         """
         cdef int i
         cdef uint32_t at
@@ -487,7 +497,7 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef set gap(self, int lane):
-        """Return the lowest unknown slots of `lane` that parked nodes wait for, at most GAPS_MAX of them."""
+        """Return the lowest slots of `lane` whose batches are unknown and block other nodes, at most GAPS_MAX slots."""
         cdef int64_t seen = max(self.seen[lane], self.known[lane])
         gaps, nodes = <set>self.gaps[lane], <dict>self.nodes[lane]
         while seen < self.reach[lane] and len(gaps) < GAPS_MAX:
@@ -498,7 +508,7 @@ cdef class GraphExecutor(Lanes):
         return gaps
 
     cdef int announce(self, Node node) except -1:
-        """Record what a node waits for when it is first parked, so that `missing` reports those ids."""
+        """Record which ids a node waits for when it is first blocked, so that `missing` reports those ids."""
         cdef int lane
         cdef uint32_t at
         cdef KeyIndex *key_index
@@ -515,10 +525,10 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int park(self, WaitList wait_list) except -1:
-        """Abandon the walk: put every node on Tarjan's stack into `wait_list`.
+        """Abandon the blocked graph search: put every node on Tarjan's stack into `wait_list`, to be retried later.
 
-        Each node remembers the target at which it was blocked. Its next walk begins there, and so fails early if the
-        node is still blocked.
+        Each node remembers the key index at which it was blocked. Its next search begins at that index, and so fails
+        early if the node is still blocked.
         """
         cdef Node node
         for node in self.stack:
@@ -531,7 +541,7 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int wake(self, Node node, WaitList wait_list) except -1:
-        """Queue `node` for `drain`. `wait_list` holds the nodes that waited for it, or is None."""
+        """Queue `node`, so that `drain` tries to execute it. `wait_list` has the nodes that waited for it, if any."""
         node.wait_list = None
         if wait_list is not None:
             wait_list.woken = True
@@ -539,10 +549,11 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef int drain(self, list sccs) except -1:
-        """Walk from every node in `ready`, including nodes queued meanwhile, and append the closed SCCs to `sccs`.
+        """Search the graph from every node in `ready`, even those queued meanwhile. Append finished SCCs to `sccs`.
 
-        If the owner of a woken wait list is parked again, its whole list joins the owner's new wait list in one step.
-        Otherwise the members of the list are queued for walks of their own.
+        A node is queued together with the list of nodes that waited for it. If the node is blocked again, that whole
+        list joins the node's new wait list in one step. Otherwise the members of the list are queued for searches of
+        their own.
         """
         cdef Node node, other
         cdef WaitList wait_list
@@ -563,9 +574,9 @@ cdef class GraphExecutor(Lanes):
         return 0
 
     cdef WaitList blocking_wait_list(self, Node node):
-        """Return the wait list in which a walk must park when it reaches `node`, or None if it may enter the node.
+        """Return the wait list to join if `node` blocks the graph search, or None if the search may visit the node.
 
-        An undecided node blocks the walk, and so does a parked node whose wait list has not been woken.
+        An undecided node blocks the search, and so does a node that is itself in a wait list that has not been woken.
         """
         if node.state == UNDECIDED and node.wait_list is None:
             node.wait_list = new_wait_list(node)
@@ -574,12 +585,13 @@ cdef class GraphExecutor(Lanes):
         wait_list = node.wait_list.top()
         return None if wait_list.woken else wait_list
 
-    # ---------------------------------------------------------------------------------------------------------- walking
+    # ----------------------------------------------------------------------------------------------- Tarjan's algorithm
 
     cdef int walk(self, Node root, list sccs) except -1:
         """Run Tarjan's algorithm from `root`, and append each SCC that closes to `sccs`, dependencies first.
 
-        If the walk is blocked, the nodes still on the stack are parked. SCCs that closed before then stay executed.
+        If the search meets an unknown or undecided instance, the nodes still on the stack go into a wait list. The SCCs
+        that were completed before then stay executed.
         """
         cdef Node node, found
         cdef WaitList wait_list
@@ -608,7 +620,8 @@ cdef class GraphExecutor(Lanes):
     cdef WaitList enter(self, Node node):
         """Visit `node`: give it the next Tarjan index, and push it on `stack` and `path`.
 
-        Return None, or a new wait list to park in if an id under its `deps` is unknown, since that id might conflict.
+        Return None if the search may go on. If the node's `deps` cover an instance whose batch is unknown, that batch
+        might conflict, so return a new wait list in which the search must wait for it.
         """
         cdef int lane
         node.state = READY
@@ -633,7 +646,7 @@ cdef class GraphExecutor(Lanes):
         return wait_list
 
     cdef Node next_dependency(self, Node node):
-        """Return the next dependency of `node` that this walk has not visited, or None if there are no more.
+        """Return the next dependency of `node` that the current graph search has not visited, or None.
 
         `node.step` and `node.part` keep the position between calls, as the loop variable of a recursive version would.
         """
@@ -694,7 +707,8 @@ cdef class GraphExecutor(Lanes):
     cdef inline int32_t on_stack(self, int32_t low) noexcept:
         """Return the Tarjan index `low` if its node is still on the stack, else NOTHING.
 
-        Higher indices leave the stack first. So if the minimum of a prefix has left, the whole prefix has.
+        Higher indices leave the stack first. So if the node with the lowest index in a prefix of a slot list has left
+        the stack, all nodes of that prefix have left it.
         """
         return low if low != NOTHING and (<Node>self.visited[low]).state == READY else NOTHING
 

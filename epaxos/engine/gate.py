@@ -38,28 +38,31 @@ class Gate:
         self.records: dict[bytes, bytes | None] = {}
         """The records of the next write batch. A value of None deletes the key."""
         self._urgent = False
-        """True if the records must be written at the end of this turn."""
+        """True if the pending records must be written at the end of this engine turn, instead of at a later sync."""
         self._prefix = b""
         self._write_seq = SaveSeq(0)
         """The sequence number of the protocol's newest save."""
         self._newest_urgent = SaveSeq(0)
-        """The sequence number of the protocol's newest urgent save."""
+        """The sequence number of the protocol's newest urgent save, which is a save that messages wait for by
+        default."""
         self._written = SaveSeq(0)
-        """The highest sequence number that was handed to the driver in a write batch."""
+        """The sequence number of the protocol's newest save that was handed to the driver in a write batch."""
         self._durable = SaveSeq(0)
-        """The highest sequence number that the disk has acknowledged. It never exceeds `_written`."""
+        """The sequence number of the protocol's newest save that is on disk. It never exceeds `_written`."""
         self._held: deque[tuple[int, Send | Decide]] = deque()
-        """The held effects, oldest first, as pairs of the awaited save's sequence number and the effect."""
+        """The messages and decisions that wait for the disk, oldest first, each with the sequence number of the save
+        that it waits for."""
         self._batch_seq = BatchSeq(0)
         """The number of the last write batch."""
         self._batches: deque[tuple[BatchSeq, SaveSeq, int]] = deque()
-        """For each write batch that is not yet durable: its number, its newest save, and the end of the applied log."""
+        """For each write batch that is not yet durable: its number, the sequence number of its newest save, and the
+        cursor at which the log of executed commands ends with that batch."""
         self.delivered = 0
         """The cursor up to which the log of executed commands is durable. No durable entry has a higher cursor."""
         self.piggybacked: list[Send] = []
         """The messages whose records are durable, and that now wait only to travel with another message."""
         self.leave_us = NEVER
-        """The time at which the piggybacked messages leave on their own. NEVER if there are none."""
+        """When the messages that wait to travel with another message are sent alone. NEVER if no message waits."""
 
     def enter(self, prefix: bytes) -> None:
         """Switch to a new epoch's protocol, whose record keys get `prefix`. Drop the previous protocol's held effects.
@@ -76,13 +79,14 @@ class Gate:
         self.leave()
 
     def make_urgent(self) -> None:
-        """Have the records written at the end of this turn, even if all of them are lazy."""
+        """Have the pending records written at the end of this engine turn, even if nothing waits for them."""
         self._urgent = True
 
     def save(self, effect: Save) -> None:
         """Add the records of a `Save` to the next write batch. If a key is put or dropped twice, the last change
         wins."""
-        # Refuse a falling number: the sync of an earlier save would release the messages that wait for this save.
+        # Refuse a save whose sequence number is lower than the last save's. Otherwise the sync of the earlier save
+        # would release the messages that wait for this save.
         if effect.write_seq < self._write_seq:
             raise broken(
                 f"save {effect.write_seq} of the protocol follows save {self._write_seq} ({Duty.DECLARATIONS})"
@@ -98,11 +102,15 @@ class Gate:
             self._newest_urgent = effect.write_seq
 
     def passes(self, effect: Send | Decide) -> bool:
-        """Return True if the effect may leave at once. Otherwise hold it until `release` yields it."""
+        """Return True if the save that this `Send` or `Decide` depends on is durable, so it may take effect now.
+
+        Otherwise hold the effect until `release` yields it.
+        """
         after = self._newest_urgent if effect.after == NEWEST else effect.after
         if after <= self._durable:
             return True
-        # Write the awaited save now, even if it is lazy, or the effect would be delayed by `lazy_us`.
+        # Write the save that the effect waits for in this turn, even if that save is not urgent. Otherwise the effect
+        # would be delayed by `lazy_us`.
         self._urgent = self._urgent or after > self._written
         self._held.append((after, effect))
         return False
@@ -122,7 +130,7 @@ class Gate:
         self.leave_us = min(self.leave_us, now_us + self._linger_us)
 
     def leave(self) -> list[Send]:
-        """Remove and return the piggybacked messages."""
+        """Remove and return the messages that were waiting to travel with another message."""
         effects, self.piggybacked, self.leave_us = self.piggybacked, [], NEVER
         return effects
 
@@ -145,9 +153,10 @@ class Gate:
         return write_seq
 
     def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
-        """Return the pending records as one write batch. Return None if all are lazy and may still wait.
+        """Return the pending records as one write batch, or None if none is urgent and they may wait for a later sync.
 
-        `cursor` is the end of the applied log, including these records. With `at_once`, lazy records do not wait.
+        `cursor` is the end of the log of executed commands, including these records. With `at_once`, even records that
+        are not urgent are returned now.
         """
         if not (self._urgent or at_once):
             if self.wake_us == NEVER:

@@ -38,7 +38,10 @@ from epaxos.packing import walk
 
 NO_LANE: Final = -1
 SWEEP: Final = 4
-"""How many old keys `tidy` checks for each key that is registered. Above 1, so that sweeping outpaces new keys."""
+"""How many stored keys `tidy` checks for garbage collection, for each key that is registered.
+
+The number is above 1, so that old keys are freed faster than new keys arrive.
+"""
 
 
 class PyConflictIndex:
@@ -58,19 +61,28 @@ class PyConflictIndex:
         """Key hash -> the highest slot of each lane, as a pair (writes, reads). An entry's READ flag indexes the
         pair."""
         self._all: tuple[list[int], list[int]] = ([0] * n, [0] * n)
-        """The highest slots over all instances. A command that touches the whole state conflicts with these."""
+        """Each lane's highest write slot and read slot, over all instances.
+
+        A command that touches the whole state conflicts with these slots.
+        """
         self._whole: tuple[list[int], list[int]] = ([0] * n, [0] * n)
-        """The highest slots of the commands that touch the whole state. Every command is checked against these."""
+        """Each lane's highest write slot and read slot among the commands that touch the whole state.
+
+        Every command is checked against these slots.
+        """
         self._low_watermark: Vector = (0,) * n
         """The ids up to this vector are garbage-collected, and are never reported as conflicts."""
         self._unswept: dict[int, tuple[list[int], list[int]]] = {}
-        """The keys that `tidy` has yet to check, moved here from `_keys`. A key is in only one of the two maps."""
+        """The keys that `tidy` has yet to check for garbage collection, moved here from `_keys`.
+
+        A key is in only one of the two maps.
+        """
 
     def lead(self, id_: InstanceId, batch: Batch) -> Vector:
-        """Register a new instance at its coordinator, and return its `initDep`: its conflicts in all lanes.
+        """Register a new instance at its coordinator, and return its conflicts as the dependencies to propose.
 
         The result includes the coordinator's own lane, since no other replica orders the instance after the earlier
-        instances of that lane (D2). Raises ValueError if `id_` is not above all of those.
+        instances of that lane (D2). Raises ValueError if `id_` is not above all those earlier instances.
         """
         self._check_id(id_)
         if id_.slot <= max(self._all[0][id_.lane], self._all[READ][id_.lane], self._low_watermark[id_.lane]):
@@ -129,7 +141,7 @@ class PyConflictIndex:
             self._unswept, self._keys = self._keys, {}
 
     def tidy(self, count: int) -> None:
-        """Check `count` more keys of the current sweep, and drop those without an id above the low watermark.
+        """Check `count` more keys for garbage collection, and drop those without an id above the low watermark.
 
         Every registration calls this method. Call it directly only for an index that gets no more registrations.
         """

@@ -75,10 +75,12 @@ class Leading:
     sent_us: int
     plan: Plan = field(default_factory=Plan)
     unsent: PreAccept | None = None
-    """The PreAccept of a scheduled instance, held until its record is durable. Before that, a crash could free the
-    slot."""
+    """The PreAccept of a scheduled (hot-key) instance, held back until the instance's record is durable.
+
+    If it left earlier, a crash could let this replica use the slot again for another batch.
+    """
     ahead_us: int = 0
-    """For a scheduled instance: how long before its agreed time, `process_at`, the PreAccept was sent."""
+    """For a hot-key instance: how long before `process_at`, when replicas process it, its PreAccept was sent."""
     after: int = NEWEST
     """The save that must be durable before the PreAccept leaves, so that a restart cannot reuse the slot.
 
@@ -94,7 +96,7 @@ class Leading:
     skipped: tuple[ReplicaId, ...] = ()
     """The peers that were not sent the PreAccept, to spare them a sync. They get it if the other peers answer late."""
     resent: int = 0
-    """The number of retransmissions so far."""
+    """How often the coordinator has resent its unanswered requests for this instance."""
     has_ballot0: bool = True
     """True while the coordinator may act for ballot 0: until it promises a higher ballot or restarts.
 
@@ -103,8 +105,10 @@ class Leading:
     has proposed at ballot 0, and could propose a second value there (I6).
     """
     timed: bool = False
-    """True once the timer that ends the wait for a fast quorum (T_fast) is set. It is set when a majority has
-    answered."""
+    """True once the timer that ends the wait for a fast quorum (T_fast) is set.
+
+    The timer is set when a majority has answered the PreAccept.
+    """
     is_fast_overdue: bool = False
     """True once the wait for a fast quorum has timed out. A majority then suffices to begin the slow path."""
     acks: dict[ReplicaId, Vector] = field(default_factory=dict)
@@ -118,7 +122,7 @@ class Leading:
 
 
 class Held(NamedTuple):
-    """The PreAccept of a scheduled instance, which this replica holds until the instance's agreed time."""
+    """The PreAccept of a hot-key instance, which this replica holds until the time that the coordinator set."""
 
     until_us: int
     """The time at which this replica will enter the instance into its conflict index, on the cluster clock."""
@@ -153,41 +157,53 @@ class Recovery:
     ballot: Ballot
     sent_us: int
     resent: int = 0
-    """The number of retransmissions in this stage."""
+    """How often the request of the recovery's current stage has been resent."""
     stage: Stage = Stage.EVIDENCE
     since_us: int = 0
-    """The monotonic time at which the stage began."""
+    """The monotonic time at which the recovery's current stage began."""
     replies: dict[ReplicaId, RecoverOK] = field(default_factory=dict)
     is_extended: bool = True
-    """True while the recovery waits for answers beyond a majority. More answers often spare it a wait for
-    competitors."""
+    """True while the recovery waits for answers to Recover beyond a majority's.
+
+    More answers often spare it a wait for conflicting instances to be decided.
+    """
     evidence_until_us: int | None = None
-    """The monotonic time at which the wait for answers beyond a majority ends. Set once a majority has answered."""
+    """The monotonic time at which the wait for answers to Recover beyond a majority's ends.
+
+    Set once a majority has answered.
+    """
     quorum: frozenset[ReplicaId] = frozenset()
-    """Q: the replicas whose answers to Recover were used. Each must validate, since any of them may know a
-    competitor."""
+    """The replicas whose answers to Recover were used, called Q. Each of them must also answer Validate, since any of
+    them may know a conflicting instance that is not ordered against this instance."""
     k: int = 0
-    """The number of replicas in `quorum` that agreed with the coordinator's `initDep`. If it is too low, the instance
-    cannot have been decided on the fast path."""
+    """The number of replicas in `quorum` that acknowledged exactly the dependencies that the coordinator proposed
+    (`initDep`).
+
+    If it is too low, the instance cannot have been decided on the fast path.
+    """
     candidate: Validate | None = None
     """The value that may have been decided without votes, in the form of the Validate message that `quorum` is sent."""
     is_early: bool = False
     """True if Validate was sent with Recover, which saves a round trip (K7)."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
-    """Each competitor's id -> True if that competitor rules the candidate out, as a decided one does (V2, K3, K4).
+    """For each conflicting instance that is not ordered against the value under recovery (a *competitor*): True if it
+    proves that the value was not decided, as a decided competitor does (V2, K3, K4).
 
     The recovery waits for the decisions of the competitors marked False. A competitor is removed once it becomes a NOP
-    or is decided with a dependency on the candidate (W2).
+    or is decided with a dependency on the instance under recovery (W2).
     """
     is_partial: bool = False
-    """True if a replica could report only some of its competitors. An unreported competitor may still rule the
-    candidate out (W6)."""
-    scheduled: frozenset[InstanceId] = frozenset()
-    """The conflicting instances in `against` that are scheduled for an agreed time, and not immediate (L6).
+    """True if a replica's answer to Validate could hold only some of the conflicting instances that it knows.
 
-    The coordinator of an immediate competitor registered its own instance first, and so cannot have agreed with the
-    candidate. The coordinator of a scheduled competitor may have agreed, so these are weaker evidence against it.
+    An unreported instance may still prove that the value under recovery was not decided (W6).
+    """
+    scheduled: frozenset[InstanceId] = frozenset()
+    """The conflicting instances in `against` that are scheduled for an agreed time, instead of processed on arrival.
+
+    The coordinator of an ordinary conflicting instance entered its own instance into its index first, and so cannot
+    have agreed with the value under recovery. The coordinator of a scheduled instance may have agreed, so a scheduled
+    instance is weaker evidence against that value (L6).
     """
 
     @property
@@ -196,7 +212,7 @@ class Recovery:
         return self.stage is Stage.VALIDATION or self.stage is Stage.COMPETITORS
 
     def enter(self, stage: Stage, now_us: int) -> None:
-        """Begin the next stage."""
+        """Move the recovery to `stage`, and restart its timeouts and its count of resends."""
         self.stage = stage
         self.sent_us = self.since_us = now_us
         self.resent = 0
@@ -251,7 +267,9 @@ class Instance:
         any."""
         self.batch: Batch | None = None
         self.init_dep: Vector | None = None
-        """The dependencies that the coordinator proposed in PreAccept. Written once, when the id is registered here.
+        """The dependencies that the coordinator proposed in PreAccept.
+
+        Written once, when the instance enters this replica's conflict index.
 
         A fast decision has exactly these dependencies. So a recovery that finds no vote knows the only value that may
         have been decided.
@@ -263,11 +281,12 @@ class Instance:
         the decided write into a NOP (I2).
         """
         self.kind = IMMEDIATE
-        """IMMEDIATE, VOTED or UNANIMOUS, as the PreAccept said. `kind` and the quorum bitmap `oq` are set with
+        """How the instance is decided, as its PreAccept said: IMMEDIATE (classic EPaxos), or for hot keys VOTED or
+        UNANIMOUS. `kind` and `oq`, the bitmap of the quorum that the PreAccept names, are set together with
         `init_dep`."""
         self.oq = 0
         self.tried: Vector = ()
-        """For a unanimous instance: the lane-wise minimum of all candidates that were validated here, or ().
+        """For an instance that a fixed quorum decides: the lane-wise minimum of all candidates validated here, or ().
 
         A *candidate* is the dependencies that a recovery means to propose. Say that x is validated here without y, and
         the recovery of y then asks to validate y without x. This record shows that x may be decided without y, so y
@@ -283,7 +302,7 @@ class Instance:
         it."""
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
-        """For a scheduled instance: the dependencies that each member of its quorum has acknowledged."""
+        """For a scheduled (hot-key) instance: the dependencies that each member of its quorum has acknowledged."""
         self.votes: dict[tuple[Ballot, bool, Vector], set[ReplicaId]] = {}
         """(ballot, is NOP, dependencies) -> the replicas that voted for it. Votes of different ballots never add up."""
         self.leading: Leading | None = None
@@ -334,7 +353,7 @@ _PHASES: Final = tuple(Phase)
 
 
 def record_key(letter: bytes, id_: InstanceId) -> bytes:
-    """Return the key of a record of `id_`. The table above lists the letters."""
+    """Return the storage key of a record of `id_`. `letter` is b"i" for the instance, and b"c" for its batch."""
     return _KEY.pack(letter, id_.epoch, id_.lane, id_.slot)
 
 

@@ -53,14 +53,14 @@ from epaxos.storage.damage import SpoiledRecord
 BACK_OFF_MAX: Final = 10
 """How often the pause between two attempts to recover an instance may double."""
 ROUNDS_MAX: Final = 4
-"""How often that back-off may double because of other replicas' ballots, and not this replica's own attempts.
+"""How often the pause between recovery attempts may double because other replicas have raised the ballot.
 
 Without this limit, a replica in a crash loop would delay recoveries, since it takes a new ballot at each start.
 """
 RECOVERY_SAVES: Final = 6
 """How many sequential saves a recovery needs: one at the recoverer and one at a peer, in each of three rounds."""
 CONGESTED_US: Final = 10_000_000
-"""How long all links count as congested after a quorum answered Recover late. A punctual quorum ends that early."""
+"""If a quorum answers Recover late, all links count as congested for this long, or until a quorum answers in time."""
 QUEUED_WAIT_US: Final = 1_000_000
 """The longest time that a recovery is postponed because pings show a queue on a link.
 
@@ -103,11 +103,17 @@ class Recoverer:
         self.outbid: dict[InstanceId, Ballot] = {}
         """For each id, the highest ballot that a peer reported in a Nack. The next attempt uses a higher ballot."""
         self.attempts: dict[InstanceId, int] = {}
-        """For each undecided id, the number of recoveries that this replica has started. It sets the back-off."""
+        """For each undecided id, the number of recoveries that this replica has started.
+
+        The pause before the next attempt grows with that number.
+        """
         self._congested_until_us = 0
         self._postponed: dict[InstanceId, tuple[Ballot, bool, int]] = {}
-        """The recoveries that wait for congested links to drain (R6): id -> (promised ballot, `early`, start of the
-        wait)."""
+        """The recoveries that wait for congested links to drain (R6).
+
+        Each id maps to the ballot that was promised when the wait began, the `early` argument for `start`, and the time
+        at which the wait began.
+        """
 
     def copy(self, state: State) -> Recoverer:
         """Return an independent copy that works on `state`."""
@@ -119,7 +125,7 @@ class Recoverer:
         clone._congested_until_us, clone._postponed = self._congested_until_us, self._postponed.copy()
         return clone
 
-    # -- congestion
+    # -- postponing recoveries while links are congested
 
     def _admitted(self, instances: list[Instance], early: bool) -> list[Instance]:
         """Return the instances whose recovery may begin now, and postpone the rest until congested links drain (R6).
@@ -170,9 +176,10 @@ class Recoverer:
     def start(self, instances: list[Instance], *, early: bool = False) -> None:
         """Start a recovery of each instance at a new ballot. The ballot is durable before Recover is sent.
 
-        With `early`, Validate is sent together with Recover if this replica has acknowledged a unanimous instance as a
-        quorum member. That saves a round trip (K7). It costs a Validate to every peer, which is wasted if the quorum
-        members' acknowledgements differ.
+        With `early`, Validate is sent together with Recover where possible, which saves a round trip (K7). That needs a
+        *unanimous* instance, which equal acknowledgements of a fixed quorum decide, and this replica must have
+        acknowledged it as a member of that quorum. It costs a Validate to every peer, which is wasted if the members'
+        acknowledgements differ.
         """
         if not instances:
             return
@@ -201,8 +208,9 @@ class Recoverer:
     def _validate_early(self, instance: Instance) -> None:
         """Send Validate right after Recover, without waiting for the answers to Recover.
 
-        The candidate is known in advance. This replica is a quorum member and takes part in its own recovery, so only
-        its own acknowledgement can be the candidate (K2).
+        The *candidate*, the value that may have been decided without votes, is known in advance. Such a decision needs
+        equal acknowledgements from all members of the fixed quorum, and this replica is a member. So only its own
+        acknowledgement can be the candidate (K2).
         """
         recovery, batch, init_dep, answer = instance.recovery, instance.batch, instance.init_dep, instance.ack_dep
         assert recovery is not None and batch is not None and init_dep is not None and answer is not None
@@ -226,10 +234,13 @@ class Recoverer:
         if instance.recovery is not None and instance.recovery.ballot == ballot:
             self._reply(instance, self.state.me, evidence(self.state, instance))
 
-    # -- step 2: read the answers
+    # -- step 2: read the answers to Recover
 
     def on_recover_ok(self, peer: ReplicaId, message: RecoverOK) -> None:
-        """Count an answer to Recover if it is for the current ballot. A late answer may end a wait (W4).
+        """Count an answer to Recover if it is for the current ballot.
+
+        Even an answer that comes after the majority's is used: it may end the recovery's wait for conflicting instances
+        to be decided (W4).
 
         Answers to older ballots are ignored. Say that B answers ballot 4 with "no vote", and then votes for x at ballot
         5, where x is decided. If the recovery at ballot 9 counted that old answer, it would miss the vote, and could
@@ -256,7 +267,8 @@ class Recoverer:
     def _read_evidence(self, instance: Instance) -> None:
         """Act on the answers to Recover, once a majority that includes this replica has answered.
 
-        The recovery then proposes a value, waits for more answers, or validates the candidate.
+        The recovery then proposes a value, waits for more answers, or asks the replicas to validate the value that may
+        have been decided on the fast path.
 
         Fewer answers could all come from outside the quorum of a decision, and would hide that decision. This replica's
         answer counts only once the ballot is on disk. Otherwise a restart could use the ballot again, for another
@@ -278,10 +290,11 @@ class Recoverer:
             self._propose(instance, *found)
 
     def _extend_deadline(self, instance: Instance) -> None:
-        """Wait for answers beyond the majority, for a quarter of the time that the majority took.
+        """Wait for answers to Recover beyond the majority's, for a quarter of the time that the majority took.
 
-        A further answer may hold a vote or rule the candidate out, which spares the validation and any wait for
-        competitors. The wait is short, since the silent replica may be dead although its link is still up.
+        A further answer may hold a vote or prove that nothing was decided on the fast path. That spares the round of
+        validation, and any wait for conflicting instances. The wait is short, since the silent replica may be dead
+        although its link is still up.
         """
         recovery = instance.recovery
         assert recovery is not None
@@ -303,7 +316,8 @@ class Recoverer:
     def _test_candidate(self, instance: Instance) -> None:
         """Ask every replica that answered Recover to validate the candidate (R4), or propose a NOP if there is none.
 
-        The candidate is the value that may have been decided on the fast path (R3).
+        The candidate is the value that may have been decided on the fast path (R3). To *validate* it is to report the
+        conflicting instances that are not ordered against it.
 
         If there is no candidate, too few replicas agreed for a fast decision, so no client has had a reply. The request
         repeats the kind and quorum with which the coordinator submitted the instance. Validators register the instance
@@ -339,7 +353,7 @@ class Recoverer:
             state.send(self._validators(recovery, state.others), recovery.candidate)
             state.echoes.sent(instance.id)
 
-    # -- step 3: validate the candidate
+    # -- step 3: validate the value that may have been decided on the fast path
 
     def _ask_to_validate(self, instance: Instance, peers: tuple[ReplicaId, ...]) -> None:
         recovery = instance.recovery
@@ -362,7 +376,8 @@ class Recoverer:
 
         If Validate was sent together with Recover, an answer may arrive before that quorum is known, and is kept.
 
-        An answer to another ballot is ignored: it may be about another candidate, and so name the wrong competitors.
+        An answer to another ballot is ignored: it may be about another value, and so name the wrong conflicting
+        instances.
         """
         instance = self.state.live.get(message.id)
         if instance is None or instance.recovery is None or instance.recovery.ballot != message.ballot:
@@ -373,7 +388,10 @@ class Recoverer:
 
     @_or_abstain
     def _weigh(self, instance: Instance) -> None:
-        """Once the whole quorum has validated durably, collect the competitors. Then propose, or wait for them.
+        """Once the whole quorum has validated durably, propose a value, or wait for the reported competitors.
+
+        A *competitor* is a conflicting instance that is not ordered against the *candidate*, the value that may have
+        been decided on the fast path.
 
         The verdict must rest on the same replicas that answered Recover, so no other replica can stand in for a silent
         member. Each member must have the candidate in its conflict index on disk. Say that B and C report no competitor
@@ -392,8 +410,8 @@ class Recoverer:
             recovery.scheduled |= {id_ for id_, standing in answer.invalid if standing == SCHEDULED}
             recovery.is_partial |= isinstance(answer, ValidatePart)
         if any(state.is_compacted(id_) for id_ in recovery.against) and not any(recovery.against.values()):
-            # Start over: a competitor's record is compacted here, so its outcome is unknown, and either verdict could
-            # be wrong.
+            # Start the recovery over. The record of a reported conflicting instance is compacted here, so its decision
+            # is unknown, and both keeping and dropping the recovered command could be wrong.
             self.start([instance])
             return
         recovery.enter(Stage.COMPETITORS, state.now.mono_us)
@@ -409,10 +427,11 @@ class Recoverer:
         self._send_waiting(instance)
 
     def _send_commits(self, recovery: Recovery) -> None:
-        """Send the decisions of reported competitors to each replica whose list of competitors was partial (W6).
+        """Send the known decisions of reported competitors to each replica that could not report them all (W6).
 
-        A list is *partial* if its sender has more competitors than a message holds. Without these decisions it would
-        name the same ids at the next attempt, and the recovery would never hear of the others.
+        A *competitor* is a conflicting instance that is not ordered against the instance under recovery. A replica may
+        know more competitors than one message holds. Without these decisions that replica would name the same ids at
+        the next attempt, and the recovery would never hear of the others.
         """
         state = self.state
         for peer, answer in recovery.validated.items():
@@ -423,7 +442,10 @@ class Recoverer:
                         state.tell(peer, other)
 
     def _judge(self, instance: Instance) -> bool:
-        """Propose a value if the state of the conflicting instances allows a verdict. Return True if it proposed."""
+        """Propose the recovered command or a NOP, if enough is known about the conflicting instances to choose.
+
+        Return True if a value was proposed.
+        """
         recovery = instance.recovery
         assert recovery is not None
         found = verdict.from_competitors(self.state, instance.id, recovery)
@@ -432,29 +454,31 @@ class Recoverer:
         return found is not None
 
     def _send_waiting(self, instance: Instance) -> None:
-        """Broadcast this recovery's evidence in a Waiting message, so that competitors' recoveries can end (V4, W3).
+        """Broadcast a Waiting message, so that recoveries of conflicting instances need not wait for this recovery.
 
-        Waiting says that k replicas have agreed with x without knowing its competitor y. So they cannot have agreed
-        with y as well. If they are many, y was not decided fast, and its recovery drops it. The receiver adds the
-        coordinator of x to k by itself, so k must not include the coordinator (F4). If it were counted twice, a y that
-        was decided could be dropped.
+        Waiting says that k replicas have agreed with x, the instance recovered here, without knowing the conflicting
+        instance y (V4, W3). So they cannot have agreed with y as well. If they are many, y was not decided fast, and
+        its recovery drops it. The receiver adds the coordinator of x to k by itself, so k must not include the
+        coordinator (F4). If it were counted twice, a y that was decided could be dropped.
         """
         recovery = instance.recovery
         assert recovery is not None
         assert recovery.candidate is not None
-        # Send nothing for a scheduled instance (K4). The receiver would count its coordinator as agreeing (W3), but
-        # that coordinator may not have registered the instance.
+        # Send no Waiting for an instance that is scheduled for an agreed time (K4). The receiver would count the
+        # instance's coordinator as agreeing (W3), but that coordinator may not have entered the instance into its
+        # conflict index yet.
         if recovery.candidate.kind != IMMEDIATE:
             return
-        # Leave the coordinator out of k (F4). If it is in the quorum it has agreed, or the recovery would have proposed
-        # a NOP already (F3).
+        # Leave the instance's coordinator out of k, the count of agreeing replicas, since the receiver adds the
+        # coordinator itself (F4). If the coordinator is in the quorum it has agreed, or the recovery would have
+        # proposed a NOP already (F3).
         others = recovery.k - (instance.id.lane in recovery.quorum)
         message = Waiting(id=instance.id, k=others, dep=recovery.candidate.dep)
         on_waiting(self.state, message)
         self.state.send(self.state.others, message)
 
     def look_again(self) -> None:
-        """Pass the ids that were just decided, or announced by Waiting, to the recoveries that wait for them."""
+        """Wake the recoveries that wait for an id which was just decided, or which a Waiting message just described."""
         state = self.state
         while state.changed_ids:
             other = state.changed_ids.pop()
@@ -467,10 +491,11 @@ class Recoverer:
 
     @_or_abstain
     def _on_competitor(self, instance: Instance, other: InstanceId) -> None:
-        """Continue the recovery of `instance` if its competitor `other` has yielded, or now rules the candidate out.
+        """Continue the recovery of `instance` after news of `other`, a conflicting instance that it waits for.
 
-        A competitor *yields* if it is decided as a NOP, or with a dependency on the candidate. It is then safe to
-        decide the candidate too.
+        If `other` is decided as a NOP, or with a dependency on `instance`, it *yields*: it no longer keeps the recovery
+        from deciding the command of `instance`. If instead `other` proves that `instance` was not decided on the fast
+        path, the recovery proposes a NOP.
         """
         recovery = instance.recovery
         assert recovery is not None
@@ -480,8 +505,9 @@ class Recoverer:
             del recovery.against[other]
             if recovery.against:
                 return
-            # The reported competitors are settled, but an unreported competitor may have been decided without the
-            # candidate. So validate again (W6).
+            # All reported conflicting instances are out of the way, but some replica's report was incomplete. An
+            # unreported instance may have been decided without depending on this instance, so start over and validate
+            # again (W6).
             if recovery.is_partial:
                 self.attempts[instance.id] -= 1  # this attempt made progress, so it must not lengthen the back-off
                 self.start([instance])
@@ -491,19 +517,22 @@ class Recoverer:
         self._judge(instance)
 
     def _competing(self, id_: InstanceId) -> Instance | None:
-        """Return the instance if its recovery here waits for competitors."""
+        """Return the instance if this replica's recovery of it waits for conflicting instances to be decided."""
         instance = self.state.live.get(id_)
         recovery = None if instance is None else instance.recovery
         return instance if recovery is not None and recovery.stage is Stage.COMPETITORS else None
 
     def waits(self, id_: InstanceId) -> bool:
-        """True if this replica's recovery of `id_` is in a stage that can block, and so may have to start over (W5)."""
+        """True if this replica's recovery of `id_` needs every member of its quorum at this stage.
+
+        One crashed member can then block the recovery, which has to start over (W5).
+        """
         instance = self.state.live.get(id_)
         recovery = None if instance is None else instance.recovery
         return recovery is not None and recovery.needs_all_of_q
 
     def needs(self) -> list[InstanceId]:
-        """Return the competitors that recoveries here wait for, so that `protocol` asks for them or recovers them."""
+        """Return the conflicting ids whose decisions recoveries here wait for, to be fetched or recovered in turn."""
         needed: list[InstanceId] = []
         for id_ in list(self.competing):
             instance = self._competing(id_)
@@ -513,7 +542,7 @@ class Recoverer:
                 needed += instance.recovery.against
         return needed
 
-    # -- step 4: propose
+    # -- step 4: propose the chosen value
 
     def _propose(self, instance: Instance, payload: Payload, dep: Vector) -> None:
         """Enter the last stage, and send Accept for this value at the ballot of the recovery.
@@ -541,7 +570,7 @@ class Recoverer:
     # -- retransmission, and higher ballots of other replicas
 
     def on_nack(self, message: Nack) -> None:
-        """Stop the recovery: another replica leads a higher ballot. Wait for its decision."""
+        """Stop this replica's work on an instance: a Nack shows a higher ballot, whose owner will decide it."""
         instance = self.state.live.get(message.id)
         if instance is None or instance.phase is Phase.COM or message.ballot <= instance.bal:
             return
@@ -553,10 +582,10 @@ class Recoverer:
     def retransmit(self) -> None:
         """Resend unanswered messages: first after a round trip, then at growing intervals.
 
-        A recovery that waits too long for validations or competitors starts over with a new ballot, because a replica
-        in its quorum may have crashed (W5, S7). Until then it repeats Waiting: if that message was lost, two recoveries
-        may be waiting for each other. Recover is not repeated for a lane whose missed decisions are arriving from a
-        peer (`is_supplied`).
+        A recovery that waits too long for validations or for conflicting instances starts over with a new ballot,
+        because a replica in its quorum may have crashed (W5, S7). Until then it repeats Waiting: if that message was
+        lost, two recoveries may be waiting for each other. Recover is not repeated for a lane whose missed decisions
+        are arriving from a peer (`is_supplied`).
         """
         if self._postponed:
             self._resume()
@@ -572,7 +601,8 @@ class Recoverer:
             if instance is None or recovery is None:
                 del self.active[id_]
             elif recovery.stage is Stage.EVIDENCE and state.is_supplied(id_.lane):
-                continue  # do not resend Recover: a peer that has the decision answers each copy with the batch
+                # Missed decisions of this lane are arriving, and each resent Recover would fetch a batch again.
+                continue
             elif recovery.needs_all_of_q and now_us - recovery.since_us >= timeout_us + self.back_off_us(id_):
                 stale.append(instance)
             elif recovery.stage is Stage.COMPETITORS:
@@ -631,7 +661,7 @@ class Recoverer:
         again: dict[tuple[ReplicaId, ...], list[Instance]],
         peers: tuple[ReplicaId, ...],
     ) -> None:
-        """Send the request of the current stage to those of `peers` that have not answered.
+        """Send the request of the recovery's current stage to those of `peers` that have not answered it.
 
         A Recover is not sent yet, but added to `again`, so that consecutive slots share a message.
         """
@@ -673,9 +703,10 @@ class Recoverer:
 
 
 def may_validate_early(instance: Instance) -> bool:
-    """True if a recovery here may send Validate together with Recover (K7).
+    """True if this replica may recover the instance with Validate and Recover in one round trip (K7).
 
-    That requires a unanimous instance which this replica has acknowledged as a quorum member, and has not voted for.
+    The instance must be *unanimous*: decided by equal acknowledgements from a fixed quorum. This replica must have
+    acknowledged it as a member of that quorum, and must not have voted for it.
     """
     return instance.kind == UNANIMOUS and instance.phase is Phase.PRE
 
@@ -683,7 +714,8 @@ def may_validate_early(instance: Instance) -> bool:
 def on_waiting(state: State, message: Waiting) -> None:
     """Store a Waiting message: k replicas other than the coordinator pre-accepted the id with `dep`.
 
-    That fact stays true for ever (I20), so its ballot does not matter. The largest k rules out the most competitors.
+    That fact stays true for ever (I20), so the sender's ballot does not matter. The largest k is kept, since it proves
+    for the most conflicting instances that they were not decided on the fast path.
     """
     if message.id not in state.decided:
         known = state.facts.get(message.id)

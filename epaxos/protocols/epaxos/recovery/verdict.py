@@ -35,12 +35,12 @@ Verdict = tuple[Payload, Vector]
 def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, RecoverOK]) -> Verdict | None:
     """Return the value that the answers to Recover dictate: the newest vote, or a NOP. None if they leave it open.
 
-    This applies R1, R2 and L5. R0 needs no code here: a replica that knows the decision answers with a Commit.
+    A known decision needs no code here (R0): a replica that knows the decision answers with a Commit.
 
     A value that votes have decided has a vote in every majority, and all later ballots have repeated it. So the newest
-    vote is the only value that may have been decided. Votes are compared by the ballot at which they were cast, and not
-    by the voter's later promise. Say that D voted for a NOP at ballot 4, alone, that x was decided at ballot 5, and
-    that D has promised ballot 9. Compared by promise, D's NOP would win.
+    vote is the only value that may have been decided (R1). Votes are compared by the ballot at which they were cast,
+    and not by the voter's later promise. Say that D voted for a NOP at ballot 4, alone, that x was decided at ballot 5,
+    and that D has promised ballot 9. Compared by promise, D's NOP would win.
 
     If no answer has a vote, no lower ballot can gather a majority of votes any more, since all these replicas have
     promised the new ballot. So an instance that only votes can decide was not decided, and becomes a NOP (L5). An
@@ -51,11 +51,11 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
     if voted:  # R1: repeat the vote with the highest `abal`, the ballot at which it was cast (S1)
         return _vote_of(max(voted, key=lambda reply: reply.abal))
     kind = max(reply.kind for reply in replies.values())
-    if kind == VOTED:  # L5: only votes can decide this kind of instance, and there are no votes
+    if kind == VOTED:  # L5: only votes can decide an instance of this kind, and the answers show no votes
         return NOP, state.zero
-    if kind == UNANIMOUS:  # K2: any replica may have decided it, so the coordinator's answer does not rule that out
+    if kind == UNANIMOUS:  # K2: any replica can decide this instance, so its coordinator's "undecided" proves nothing
         return None
-    if is_never_fast(state, id_, replies):  # R2: the answers prove that no fast decision was revealed
+    if is_never_fast(state, id_, replies):  # R2: the answers prove that no fast decision has reached a client
         return NOP, state.zero
     return None
 
@@ -74,16 +74,17 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
     A recovery that hears C, D and E finds one agreeing answer among three, and must assume that x was decided. Here a
     NOP is safe only if no answer agrees.
 
-    A coordinator outside the fixed quorum also needs f agreeing members of that quorum (K5). If the fixed quorum is A,
-    B and C, and both A and B disagree, nothing was decided. A member that has not answered may have agreed, so it
-    counts as agreeing.
+    The *fixed quorum* is the majority that decides hot-key batches. A coordinator outside it also needs f agreeing
+    members of that quorum (K5). If the fixed quorum is A, B and C, and both A and B disagree, nothing was decided. A
+    member that has not answered may have agreed, so it counts as agreeing.
     """
     fixed = members(max(reply.oq for reply in replies.values()))
     answers = [replies[member] for member in fixed if member in replies]
     if any(reply.kind != IMMEDIATE for reply in replies.values()):
         return _unanimous(answers)
     against = sum(r.phase != Phase.PRE or r.dep != r.init_dep for r in answers)
-    if fixed and len(fixed) - against < state.quorums.f:  # K5: too few members of the fixed quorum can have agreed
+    # Too few members of the fixed quorum can have agreed for the coordinator to decide on the fast path (K5).
+    if fixed and len(fixed) - against < state.quorums.f:
         return None
     agree = [r for r in replies.values() if r.phase == Phase.PRE and r.dep == r.init_dep]
     if not agree or len(agree) < len(replies) - state.quorums.e:
@@ -94,11 +95,11 @@ def candidate(state: State, replies: dict[ReplicaId, RecoverOK]) -> tuple[Batch,
 
 
 def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
-    """Return the candidate of a unanimous instance: the members' common acknowledgement, or None if they differ (K2).
+    """Return the value that equal acknowledgements of the fixed quorum may have decided, or None if they differ.
 
     `answers` come from the fixed quorum's members. There is at least one, since two majorities overlap. A decision
     needs the same acknowledgement from every member, and a member that promised a ballot before acknowledging will
-    never acknowledge.
+    never acknowledge (K2).
     """
     first = answers[0]
     if any(reply.phase != Phase.PRE or reply.dep != first.dep for reply in answers):
@@ -108,7 +109,10 @@ def _unanimous(answers: list[RecoverOK]) -> tuple[Batch, Vector, int] | None:
 
 
 def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
-    """Decide from the candidate's competitors whether to keep it, drop it, or wait (V1 … V4, W1 … W4, W6).
+    """Choose whether a recovery keeps its candidate, drops it, or waits (V1 … V4, W1 … W4, W6).
+
+    The *candidate* is the value that may have been decided without votes. The choice depends on its *competitors*: the
+    conflicting instances that are not ordered against it.
 
     In the examples, five replicas recover A's command x. The recovery's quorum Q is C, D and E, and the competitor is
     B's command y, which conflicts with x.
@@ -128,31 +132,40 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     assert recovery.candidate is not None
     keep: Verdict | None
     keep, give_up = (recovery.candidate.payload, recovery.candidate.dep), (NOP, state.zero)
-    if recovery.is_partial:  # W6: never keep the candidate, since an unreported competitor may rule it out
+    # Some conflicting instances went unreported, and any of them may prove that the recovered command was not decided.
+    # So never keep the command (W6).
+    if recovery.is_partial:
         keep = None
-    if not recovery.against:  # V1: there is no competitor
+    if not recovery.against:  # V1: no replica knows a conflicting instance that is unordered against `id_`
         return keep
-    if any(recovery.against.values()):  # V2: a competitor rules the candidate out
+    if any(recovery.against.values()):  # V2: a conflicting instance proves that `id_` was not decided
         return give_up
-    if recovery.candidate.kind == UNANIMOUS:  # K4: only the competitors' decisions count (W1, W2)
+    # The rules that count agreeing replicas assume a fast quorum, so they do not hold for a unanimous instance (K4).
+    # Only the decisions of the conflicting instances count (W1, W2).
+    if recovery.candidate.kind == UNANIMOUS:
         decided = [other for other in recovery.against if other in state.decided]
         if not all(yields(state, id_, other) for other in decided):
             return give_up
         return keep if len(decided) == len(recovery.against) else _from_late_unanimous_answers(state, id_, recovery)
-    immediate = recovery.against.keys() - recovery.scheduled  # L6: V3 does not apply to scheduled competitors
+    # The next rule (V3) assumes that the coordinator of a conflicting instance cannot have agreed with the recovered
+    # command. That is not so if its instance is scheduled for an agreed time, so leave such instances out (L6).
+    immediate = recovery.against.keys() - recovery.scheduled
     minimal = recovery.k == len(recovery.quorum) - state.quorums.e
-    # V3: the candidate's fast quorum would have needed a competitor's coordinator, which cannot have agreed.
+    # So few replicas of the quorum agreed that a fast decision would have needed every replica outside it. One of those
+    # coordinates a conflicting instance, and so cannot have agreed. Propose a NOP (V3).
     if minimal and any(other.lane not in recovery.quorum for other in immediate):
         return give_up
-    if any(beats(state, id_, other) for other in recovery.against):  # W1, W3: a competitor rules it out
+    # A conflicting instance proves that `id_` was not decided on the fast path (W1, W3).
+    if any(beats(state, id_, other) for other in recovery.against):
         return give_up
-    if all(yields(state, id_, other) for other in recovery.against):  # W2: no competitor is in the way
+    # Every conflicting instance is now decided as a NOP, or with a dependency on `id_` (W2).
+    if all(yields(state, id_, other) for other in recovery.against):
         return keep
     return _from_late_answers(state, id_, recovery)
 
 
 def _from_late_unanimous_answers(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
-    """Judge a unanimous candidate again, including the answers to Recover that came after the quorum's (K6).
+    """Look for a value to propose for a unanimous instance, using also the late answers to Recover (K6).
 
     A unanimous decision needs equal acknowledgements from the whole fixed quorum. So a single member that differs rules
     it out, however late its answer arrives.
@@ -189,13 +202,13 @@ def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
 
 
 def yields(state: State, id_: InstanceId, other: InstanceId) -> bool:
-    """True if the competitor `other` no longer blocks `id_`: it is decided as a NOP, or depends on `id_` (W2)."""
+    """True if the conflicting `other` no longer blocks `id_`: it is decided as a NOP, or depends on `id_` (W2)."""
     instance = state.get(other)
     return instance is not None and instance.phase is Phase.COM and (instance.nop or covers(instance.dep, id_))
 
 
 def _from_late_answers(state: State, id_: InstanceId, recovery: Recovery) -> Verdict | None:
-    """Look for a verdict in the answers to Recover that arrived after the recovery's quorum was chosen (W4).
+    """Look for a value to propose in the answers to Recover that came after the recovery's quorum was chosen (W4).
 
     A vote in such an answer may be repeated, since the proposer of that value has shown it to be safe. Only answers to
     the current ballot are here. `recoverer` drops answers to older ballots, which promise nothing about later votes.
