@@ -11,7 +11,7 @@ executed here. Whatever had executed at the end of the wait is below that cursor
 - **A freshness probe**, for all keys, and wherever that read is not answered. Every protocol must answer it with a
   point that covers each write that any replica had decided (duty 6 of `protocols/interface.py`). A write is decided
   before it is acknowledged, and before any consumer gets it. The probe always asks a quorum, also with local reads. It
-  does not count behind a Stop, since the next epoch may have acknowledged more. A read replica has its source send the
+  does not count after a Stop, since the next epoch may have acknowledged more. A read replica has its source send the
   probe, and counts only an answer with all that the source had executed at its end (`engine/learner/serve.py`).
 
 So a replica that is cut off, or a deposed leader, finds no end. One that lags finds it only once it has caught up.

@@ -364,7 +364,7 @@ async def test_readers_that_catch_up_take_turns_with_an_append(autojump_clock, c
 
 
 @pytest.mark.trio
-async def test_poll_keeps_its_timeout_beside_a_task_that_waits_on_its_iterator(autojump_clock, cluster_text):
+async def test_poll_keeps_its_timeout_while_another_task_waits_on_its_iterator(autojump_clock, cluster_text):
     async with running(small(cluster_text(1)), PlainLog) as cluster, trio.open_nursery() as nursery:
         entries = cluster.replicas["CA"].log()
         nursery.start_soon(entries.__anext__)
