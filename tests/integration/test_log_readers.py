@@ -56,7 +56,9 @@ async def seconds(call):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-async def test_follow_false_has_each_acknowledged_entry_at_a_lagging_replica(autojump_clock, cluster_text, protocol):
+async def test_reading_the_log_to_its_end_at_a_lagging_replica_returns_every_acknowledged_entry(
+    autojump_clock, cluster_text, protocol
+):
     async with serving(cluster_text, protocol) as cluster:
         names, written = cluster.config.names, []
         for lagging in names:
@@ -72,7 +74,9 @@ async def test_follow_false_has_each_acknowledged_entry_at_a_lagging_replica(aut
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-async def test_follow_false_is_rejected_in_a_minority_and_ends_after_the_heal(autojump_clock, cluster_text, protocol):
+async def test_reading_the_log_to_its_end_is_rejected_without_a_quorum_and_works_once_the_partition_heals(
+    autojump_clock, cluster_text, protocol
+):
     async with serving(cluster_text, protocol, request_timeout_ms=2_000) as cluster:
         *voters, follower = cluster.config.names
         await cluster.replicas["CA"].append(b"before", key=b"k")
@@ -98,7 +102,9 @@ async def test_follow_false_is_rejected_in_a_minority_and_ends_after_the_heal(au
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_follow_false_is_not_stale_at_a_leaseholder_that_was_cut_off(autojump_clock, cluster_text, protocol):
+async def test_reading_the_log_to_its_end_is_not_stale_at_a_leaseholder_that_was_cut_off(
+    autojump_clock, cluster_text, protocol
+):
     async with serving(cluster_text, protocol, request_timeout_ms=5_000) as cluster:
         ca, ir = cluster.replicas["CA"], cluster.replicas["IR"]
         await ca.local_reads([b"k"])
@@ -118,7 +124,9 @@ async def test_follow_false_is_not_stale_at_a_leaseholder_that_was_cut_off(autoj
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_follow_false_costs_a_read_and_logs_nothing(autojump_clock, cluster_text, protocol):
+async def test_reading_the_log_to_its_end_takes_as_long_as_a_linearizable_read_and_logs_nothing(
+    autojump_clock, cluster_text, protocol
+):
     async with serving(cluster_text, protocol, History) as cluster:
         ca, va, ir, follower = cluster.replicas.values()
         await ca.propose(b"one", writes=[b"k"])
@@ -133,7 +141,9 @@ async def test_follow_false_costs_a_read_and_logs_nothing(autojump_clock, cluste
 
 
 @pytest.mark.trio
-async def test_follow_false_on_a_key_waits_for_no_write_of_another_key(autojump_clock, cluster_text):
+async def test_reading_one_key_of_the_log_to_its_end_does_not_wait_for_writes_of_other_keys(
+    autojump_clock, cluster_text
+):
     async def write(replica):
         while True:
             await replica.append(b"other", key=replica.name.encode())
@@ -151,7 +161,9 @@ async def test_follow_false_on_a_key_waits_for_no_write_of_another_key(autojump_
 
 @pytest.mark.trio
 @pytest.mark.parametrize("at", [1, 3], ids=["voter", "read replica"])
-async def test_follow_false_ends_for_each_of_a_stream_of_readers(autojump_clock, cluster_text, at):
+async def test_reading_the_log_to_its_end_finishes_in_bounded_time_while_more_readers_keep_arriving(
+    autojump_clock, cluster_text, at
+):
     async def read():
         waits_s.append(await seconds(payloads(replica)))
 
@@ -166,7 +178,9 @@ async def test_follow_false_ends_for_each_of_a_stream_of_readers(autojump_clock,
 
 @pytest.mark.trio
 @KEY_OR_ALL
-async def test_follow_false_gets_on_by_short_polls_and_leaves_a_position(autojump_clock, cluster_text, key):
+async def test_reading_the_log_to_its_end_works_with_short_polls_and_leaves_a_position_to_resume_from(
+    autojump_clock, cluster_text, key
+):
     async with serving(cluster_text) as cluster:
         ca, va, _, _ = cluster.replicas.values()
         await ca.append(b"one", key=b"k")
@@ -180,7 +194,9 @@ async def test_follow_false_gets_on_by_short_polls_and_leaves_a_position(autojum
 
 
 @pytest.mark.trio
-async def test_follow_false_times_out_on_a_hung_disk_but_not_on_a_slow_consumer(autojump_clock, cluster_text):
+async def test_reading_the_log_to_its_end_times_out_on_a_hung_disk_but_not_on_a_slow_consumer(
+    autojump_clock, cluster_text
+):
     async with serving(cluster_text, request_timeout_ms=1_000) as cluster:
         ca, va, _, follower = cluster.replicas.values()
         await ca.append(b"one", key=b"k")
@@ -195,7 +211,7 @@ async def test_follow_false_times_out_on_a_hung_disk_but_not_on_a_slow_consumer(
 
 
 @pytest.mark.trio
-async def test_follow_false_raises_if_the_replica_stops_first(autojump_clock, cluster_text):
+async def test_reading_the_log_to_its_end_raises_if_the_replica_stops_first(autojump_clock, cluster_text):
     async with serving(cluster_text) as cluster:
         entries = cluster.replicas["VA"].log(follow=False)
         assert await entries.poll(0) is None
@@ -204,7 +220,7 @@ async def test_follow_false_raises_if_the_replica_stops_first(autojump_clock, cl
             await anext(entries)
 
 
-def test_follow_false_ends_under_threads_and_asyncio(configure):
+def test_reading_the_log_to_its_end_works_under_threads_and_asyncio(configure):
     config = configure(1)
     with opened(config, "CA", "data", PlainLog) as replica:
         replica.append(b"one", key=b"k")
@@ -224,7 +240,9 @@ def test_follow_false_ends_under_threads_and_asyncio(configure):
 
 
 @pytest.mark.trio
-async def test_the_manual_loads_a_key_and_follows_it_without_a_checkpoint(autojump_clock, cluster_text, repository):
+async def test_the_example_in_the_manual_reads_a_key_to_its_end_and_follows_it_without_a_checkpoint(
+    autojump_clock, cluster_text, repository
+):
     page = (repository / "docs" / "how-to" / "follow-the-log.md").read_text(encoding="utf-8")
     examples = [each for each in re.findall(r"(?s)```python\n(.*?)```", page) if "follow=False" in each]
     async with serving(cluster_text) as cluster:
@@ -243,7 +261,9 @@ async def test_the_manual_loads_a_key_and_follows_it_without_a_checkpoint(autoju
 
 @pytest.mark.trio
 @pytest.mark.parametrize("follow", [True, False])
-async def test_positions_beyond_the_end_raise_also_once_the_log_has_passed_them(autojump_clock, cluster_text, follow):
+async def test_a_start_position_beyond_the_end_of_the_log_raises_even_after_the_log_has_grown_past_it(
+    autojump_clock, cluster_text, follow
+):
     async with serving(cluster_text) as cluster:
         ca = cluster.replicas["CA"]
         await ca.append(b"one", key=b"k")
@@ -271,7 +291,9 @@ async def test_positions_beyond_the_end_raise_also_once_the_log_has_passed_them(
 
 
 @pytest.mark.trio
-async def test_true_positions_wait_at_a_replica_that_lags_for_longer_than_a_deadline(autojump_clock, cluster_text):
+async def test_a_valid_start_position_waits_at_a_replica_that_lags_for_longer_than_the_request_timeout(
+    autojump_clock, cluster_text
+):
     async with serving(cluster_text, request_timeout_ms=2_000) as cluster:
         ca, ir = cluster.replicas["CA"], cluster.replicas["IR"]
         cut_off(cluster, "IR")
@@ -305,7 +327,7 @@ async def new_entry(replica):
 @pytest.mark.trio
 @pytest.mark.parametrize("machine", [PlainLog, History])
 @pytest.mark.parametrize("source", ["backup", "survivor"])
-async def test_restores_give_new_ids_and_rising_offsets_that_fit_a_double(configure, machine, source):
+async def test_entries_after_a_restore_have_new_ids_and_rising_offsets_below_2_to_the_53(configure, machine, source):
     config = configure(1)
     async with opened(config, "CA", "old", machine) as replica:
         await until(lambda: replica.cluster_version == NEWEST_VERSION)
@@ -320,7 +342,7 @@ async def test_restores_give_new_ids_and_rising_offsets_that_fit_a_double(config
 
 
 @pytest.mark.trio
-async def test_going_back_to_an_older_backup_is_an_error_for_every_kind_of_consumer(configure):
+async def test_a_consumer_gets_an_error_if_the_cluster_was_restored_to_a_backup_older_than_its_position(configure):
     config = configure(1)
     async with opened(config, "CA", "old", PlainLog) as replica:
         await until(lambda: replica.cluster_version == NEWEST_VERSION)
@@ -343,7 +365,9 @@ async def test_going_back_to_an_older_backup_is_an_error_for_every_kind_of_consu
 
 @pytest.mark.trio
 @pytest.mark.parametrize("timeout_s", [None, 0])
-async def test_readers_that_catch_up_take_turns_with_an_append(autojump_clock, cluster_text, monkeypatch, timeout_s):
+async def test_consumers_that_read_a_long_backlog_do_not_starve_an_append(
+    autojump_clock, cluster_text, monkeypatch, timeout_s
+):
     async def consume(entries):
         while entries.position == 0:
             await (anext(entries) if timeout_s is None else entries.poll(timeout_s))
@@ -397,7 +421,7 @@ def test_threads_that_share_an_iterator_get_each_entry_once_and_end_with_the_rep
     assert [got.get(timeout=WITHIN_S) for _ in threads] == 6 * ["ended"]
 
 
-def test_asyncio_tasks_that_share_an_iterator_go_on_when_another_takes_the_entry(configure):
+def test_asyncio_tasks_that_share_a_log_iterator_keep_waiting_when_another_task_takes_the_entry(configure):
     async def scene():
         async def iterate():
             async for entry in entries:

@@ -105,7 +105,7 @@ async def test_a_repair_that_shortens_the_log_history_raises_an_alarm_until_the_
 
 
 @pytest.mark.trio
-async def test_a_damaged_plain_log_marker_record_is_rewritten(autojump_clock, cluster_text):
+async def test_a_damaged_record_that_marks_the_replica_as_a_plain_log_is_rewritten(autojump_clock, cluster_text):
     async with running(small(cluster_text(1)), PlainLog) as cluster:
         await append([cluster.replicas["CA"]], range(3))
         await cluster.stop("CA")
@@ -117,7 +117,7 @@ async def test_a_damaged_plain_log_marker_record_is_rewritten(autojump_clock, cl
 
 @pytest.mark.trio
 @pytest.mark.parametrize("down", ["CA", "VA"])
-async def test_a_reset_replica_fetches_the_whole_log_history_although_its_report_of_free_space_is_lost(
+async def test_a_reset_replica_fetches_the_whole_log_history_even_if_its_message_about_free_space_is_lost(
     autojump_clock, cluster_text, monkeypatch, down
 ):
     async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
@@ -140,7 +140,9 @@ async def test_a_reset_replica_fetches_the_whole_log_history_although_its_report
 
 
 @pytest.mark.trio
-async def test_a_log_history_cut_by_a_lower_limit_causes_a_warning_until_it_has_refilled(autojump_clock, cluster_text):
+async def test_a_log_shortened_by_a_lower_retention_limit_causes_a_warning_until_it_has_refilled(
+    autojump_clock, cluster_text
+):
     async with running(small(cluster_text(3), log_bytes=400 * KIB), PlainLog) as cluster:
         for log_bytes, numbers in ((0, range(30)), (400 * KIB, ())):
             assert not cluster.events("VA", "history_short")
@@ -196,7 +198,7 @@ async def test_a_consumer_of_an_idle_key_advances_its_position_without_skipping_
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
-async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_but_waits_for_a_valid_offset(
+async def test_a_consumer_of_one_key_refuses_a_whole_log_cursor_as_its_offset_but_waits_for_a_valid_offset(
     autojump_clock, cluster_text, protocol
 ):
     async with running(small(cluster_text(3), protocol, log_bytes=100 * MIB), PlainLog) as cluster:
@@ -214,7 +216,7 @@ async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_but_waits_for_a_va
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("role", ["voter", "read replica"])
-async def test_a_keyed_consumer_refuses_a_cursor_as_an_offset_once_its_replica_reconnects(
+async def test_a_consumer_of_one_key_refuses_a_whole_log_cursor_as_its_offset_once_its_replica_reconnects(
     autojump_clock, cluster_text, protocol, role
 ):
     text = cluster_text(3) if role == "voter" else cluster_text(4) + "read_replica = true\n"
@@ -273,7 +275,9 @@ async def check_every_start(replica, entries):
 
 @pytest.mark.trio
 @pytest.mark.usefixtures("few_kept_checkpoints")
-async def test_many_checkpoints_delete_no_entry_and_leave_few_positions(autojump_clock, cluster_text):
+async def test_many_checkpoints_delete_no_log_entry_and_keep_the_list_of_checkpoint_positions_short(
+    autojump_clock, cluster_text
+):
     async with running(small(cluster_text(3), log_bytes=MIB, lazy_us=0), PlainLog) as cluster:
         entries = await many_checkpoints(cluster.replicas["CA"], 16)
         await cluster.stop("VA")
@@ -289,7 +293,7 @@ async def test_many_checkpoints_delete_no_entry_and_leave_few_positions(autojump
 
 @pytest.mark.trio
 @pytest.mark.usefixtures("few_kept_checkpoints")
-async def test_recover_has_the_entries_of_checkpoints_whose_positions_are_forgotten(configure):
+async def test_disaster_recovery_keeps_log_entries_of_checkpoints_that_are_no_longer_listed(configure):
     config = configure(1, "lazy_us = 0\n")
     async with opened(config, "CA", "old", PlainLog) as replica:
         entries = await many_checkpoints(replica, 12)
@@ -364,7 +368,7 @@ async def test_a_restored_log_has_all_entries_of_the_backup_and_never_reuses_a_l
 
 
 @pytest.mark.trio
-async def test_load_state_applies_the_other_entries_of_a_batch_with_a_skipped_entry(configure):
+async def test_loading_a_backup_applies_the_other_entries_of_a_batch_in_which_one_entry_was_skipped(configure):
     config, payloads = configure(1), [b"one", b"two", b"three"]
     async with opened(config, "CA", "old", PlainLog) as replica:
         await replica.propose_many([(payload, [b"k"]) for payload in payloads])

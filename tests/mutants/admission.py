@@ -18,10 +18,14 @@ _ROWS: Final = (
     ),
     (
         "early",
-        "the_gap_between_batches_grows_with_late_timers_and_ends_with_the_load",
+        "the_pause_between_batches_grows_when_timers_fire_late_and_ends_with_the_load",
         "paced_us <= now_us < self.paced_until_us",
     ),
-    ("lacks-batch", "one_credit_from_the_protocol_closes_only_one_batch", "self._lacks_batch(pass_, kind)"),
+    (
+        "lacks-batch",
+        "permission_from_the_protocol_for_one_proposal_yields_only_one_batch",
+        "self._lacks_batch(pass_, kind)",
+    ),
     ("needs-time", "a_command_that_needs_the_cluster_time_waits_until_that_time_is_known", "self._needs_time(slice_)"),
 )
 _ORDER_ROWS: Final = (
@@ -37,7 +41,7 @@ _ORDER_ROWS: Final = (
     ),
     (
         "leased-write",
-        "no_command_overtakes_a_parked_leased_write_after_a_cancel",
+        "no_command_overtakes_a_waiting_write_to_a_leased_key_after_a_cancel",
         "_passes_leased_write(slice_, kind, leased, earlier)",
     ),
     (
@@ -48,14 +52,18 @@ _ORDER_ROWS: Final = (
 )
 
 _GAP_ROWS: Final = (
-    ("gap-by-load", "the_gap_between_batches_grows_with_the_number_of_undecided_batches", "AGES * excess"),
-    ("gap-by-lag", "the_gap_between_batches_grows_with_late_timers_and_ends_with_the_load", "LAGS * self._lag_us"),
+    ("gap-by-load", "the_pause_between_batches_grows_with_the_number_of_undecided_batches", "AGES * excess"),
+    (
+        "gap-by-lag",
+        "the_pause_between_batches_grows_when_timers_fire_late_and_ends_with_the_load",
+        "LAGS * self._lag_us",
+    ),
     (
         "gap-by-commands",
-        "the_gap_between_batches_applies_when_many_commands_are_undecided",
+        "the_pause_between_batches_applies_when_many_commands_are_undecided",
         "commands // limits.internal.gap_commands",
     ),
-    ("without-a-gap", "the_gap_between_batches_grows_with_late_timers_and_ends_with_the_load", "excess < 0"),
+    ("without-a-gap", "the_pause_between_batches_grows_when_timers_fire_late_and_ends_with_the_load", "excess < 0"),
 )
 
 ADMISSION: Final = tuple(

@@ -17,6 +17,6 @@ def test_alarms_report_the_earliest_wake_time_after_any_changes() -> None:
         assert alarms.next_us == min(part.wake_us for part in parts)
 
 
-def test_the_engine_has_an_alarm_for_every_subclass_of_sleeper() -> None:
+def test_every_engine_component_that_needs_a_wake_up_time_is_registered_with_the_alarms() -> None:
     sleepers = ByHand(1).sites[0].engine._alarms.sleepers
     assert set(map(type, sleepers)) == set(Sleeper.__subclasses__())

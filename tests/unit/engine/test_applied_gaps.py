@@ -10,7 +10,7 @@ from epaxos.testing.conformance import write_batch
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_reading_the_executed_log_raises_on_a_missing_applied_record(lost: int) -> None:
+def test_reading_the_log_raises_if_a_record_of_executed_batches_is_missing(lost: int) -> None:
     disk = MemoryDisk()
     log = ExecutedLog(disk, lambda *_: None, found_max=1)
     for number in sorted({1, 2, 3} - {lost}):

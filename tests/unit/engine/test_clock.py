@@ -34,23 +34,23 @@ def test_cluster_time_is_unknown_until_a_majority_has_reported_its_clocks() -> N
     assert time_s(1, 0) == time_s(3, 0, 0) == time_s(5, 0, 0, 0) == 0
 
 
-def test_cluster_time_takes_the_slower_of_two_clocks_unless_it_lags_the_log() -> None:
+def test_cluster_time_takes_the_slower_of_two_clocks_unless_it_is_behind_the_last_executed_timestamp() -> None:
     assert time_s(3, 0, DAY_S) == time_s(3, DAY_S, 0) == 0
     assert time_s(3, 0, -DAY_S) == -DAY_S
     assert time_s(3, 0, -DAY_S, newest_s=T_S - 60) == time_s(3, -DAY_S, 0, newest_s=T_S - 60) == 0
 
 
-def test_cluster_time_prefers_a_clock_slightly_behind_the_log_to_a_clock_far_ahead() -> None:
+def test_cluster_time_prefers_a_clock_slightly_behind_the_last_executed_timestamp_to_a_clock_far_ahead() -> None:
     assert time_s(3, 0, DAY_S, newest_s=T_S + 1) == time_s(3, DAY_S, 0, newest_s=T_S + 1) == 0
 
 
 @pytest.mark.parametrize("idle_s", [0, DAY_S // 2 + 1, DAY_S - 3_600])
-def test_cluster_time_ignores_a_clock_that_is_far_behind_the_log(idle_s: int) -> None:
+def test_cluster_time_ignores_a_clock_that_is_far_behind_the_last_executed_timestamp(idle_s: int) -> None:
     """A lock that got its time would expire as soon as the third voter is heard."""
     assert time_s(3, 0, -DAY_S, newest_s=T_S - idle_s) == time_s(3, -DAY_S, 0, newest_s=T_S - idle_s) == 0
 
 
-def test_cluster_time_is_clamped_to_the_range_of_its_format() -> None:
+def test_cluster_time_is_clamped_to_the_range_of_a_batch_timestamp() -> None:
     assert ClusterClock(1).time_ms(Now(0, -DAY_S * 10**6), 0) == 1
     assert ClusterClock(1).time_ms(Now(0, 1 << 60), 0) == TIME_MAX
 
@@ -86,7 +86,7 @@ def test_cluster_time_uses_the_latest_clock_reading_of_each_peer() -> None:
     assert clock.time_ms(Now(1_000_000, 10_000_000), 0) == 8_000
 
 
-def test_a_clock_reading_of_uncertain_age_moves_the_offset_no_further_than_necessary() -> None:
+def test_a_peer_clock_reading_with_unknown_delay_changes_the_estimated_offset_as_little_as_possible() -> None:
     clock, now = ClusterClock(3), Now(0, 1_000)
     clock.look(now)
     for offset_us, age_us_max, ahead_us in [(200, 900, 0), (500, 100, 400), (0, 5_000, 400), (700, 5_000, 300)]:
@@ -95,7 +95,7 @@ def test_a_clock_reading_of_uncertain_age_moves_the_offset_no_further_than_neces
         assert clock.ahead_us(now) == ahead_us
 
 
-def test_protocol_time_corrects_each_clock_reading_for_its_network_delay() -> None:
+def test_the_time_given_to_the_protocol_corrects_each_peer_clock_reading_for_network_delay() -> None:
     clock, now = ClusterClock(3), Now(0, 5_000_000)
     for peer, rtt_us in ((1, 60_000), (2, 200_000)):
         clock.on_peer_clock(peer, 9_000_000 - rtt_us // 2)

@@ -73,7 +73,7 @@ def test_a_start_refuses_a_database_that_is_ahead_of_the_log() -> None:
         restarted(old, Kept(4))
 
 
-def test_a_long_replay_commits_the_database_periodically_and_execution_then_continues_at_once() -> None:
+def test_a_long_replay_commits_the_database_periodically_and_new_commands_then_execute_at_once() -> None:
     old = Rig()
     decide(old, *range(1, 8))
     old.turn(at_us=5_000)

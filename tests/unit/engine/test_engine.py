@@ -114,7 +114,7 @@ def test_messages_and_decisions_wait_until_earlier_records_are_durable() -> None
     assert rig.puppet.of(Durable) == [Durable(mark=1)]
 
 
-def test_the_engine_accepts_a_durable_event_from_the_driver_of_an_earlier_release() -> None:
+def test_the_engine_still_accepts_the_sync_notification_that_drivers_of_an_earlier_release_send() -> None:
     rig = Rig()
     rig.does(Start, Save(puts=((b"x", b"1"),), write_seq=7))
     rig.turn()
@@ -296,7 +296,7 @@ def test_a_restart_replays_applied_batches_and_does_not_apply_them_twice() -> No
     assert [entry.payload for entry in rig.engine.entries(0, 10)] == [b"p1", b"p2", b"p3"]
 
 
-def test_replay_raises_on_applied_records_whose_decisions_are_missing() -> None:
+def test_replay_raises_if_a_batch_recorded_as_executed_has_no_stored_decision() -> None:
     old = applied_rig()
     rig = Rig(disk=old.disk.crash())
     with pytest.raises(StorageError, match=r"0\.1"):

@@ -92,8 +92,10 @@ def test_one_clock_that_jumps_by_a_day_expires_no_key(protocol: str) -> None:
 
 
 @PROTOCOLS
-def test_other_commands_in_the_batch_of_a_reproposed_read_are_answered_once(protocol: str) -> None:
-    """A read that finds an expired key is proposed again, as a write that removes the key."""
+def test_other_commands_in_a_batch_are_answered_once_when_a_read_of_an_expired_key_is_proposed_again(
+    protocol: str,
+) -> None:
+    """The read is proposed again as a write, which removes the key."""
     cluster = Cluster(protocol)
     cluster.ask(0, mset(a="1", b="2", c="3"), command("pexpire a 1"), command("pexpire c 1"))
     found = cluster.ask(1, get("b"), get("a"), append("d", "x"), get("b"), get("c"), get("c"), get("b"))
@@ -111,7 +113,7 @@ def test_a_read_only_transaction_that_finds_an_expired_key_is_reproposed_as_a_wh
 
 
 @PROTOCOLS
-def test_a_reproposed_read_executes_before_later_writes_of_its_connection(protocol: str) -> None:
+def test_a_read_that_is_proposed_again_executes_before_later_writes_of_its_connection(protocol: str) -> None:
     cluster = Cluster(protocol)
     cluster.ask(0, set_("k", "old"), command("pexpire k 1"))
     read = cluster.send(1, get("k"))
@@ -148,7 +150,7 @@ def test_a_read_of_an_expired_key_executes_before_a_later_script_that_may_write_
     assert found == NIL * 2 + b"$3\r\nnew\r\n"
 
 
-def test_a_write_waits_for_an_earlier_read_of_its_connection_that_is_decided_and_blocked() -> None:
+def test_a_write_waits_for_an_earlier_read_of_its_connection_that_is_decided_but_not_executed() -> None:
     """The read depends on an undecided command that sets the expiry time of the key."""
     cluster = Cluster("epaxos")
     cluster.ask(0, set_("k", "old"))
@@ -170,7 +172,7 @@ def test_a_write_waits_for_an_earlier_read_of_its_connection_that_is_decided_and
 
 
 @PROTOCOLS
-def test_a_read_of_an_expired_key_is_reproposed_from_a_batch_with_session_commands(protocol: str) -> None:
+def test_a_read_of_an_expired_key_gets_the_right_reply_in_a_batch_with_session_commands(protocol: str) -> None:
     cluster = Cluster(protocol)
     session = cluster.sites[0].engine.new_session()
     opening = Waiter()
@@ -219,7 +221,7 @@ def test_expired_keys_that_nobody_reads_are_removed_in_the_background(protocol: 
     assert len({b"".join(state) for state in cluster.states()}) == 1
 
 
-def test_a_background_removal_of_short_expired_keys_fits_the_smallest_batch() -> None:
+def test_a_background_removal_of_expired_keys_respects_a_small_batch_size_limit() -> None:
     cluster = Cluster("epaxos")
     cluster.ask(0, *(each for key in range(300) for each in (set_(f"{key}", "v"), command(f"pexpire {key} 1500"))))
     removal = cluster.sites[0].machine.removal(10**9, 0, 1, 2048, ())
@@ -268,7 +270,7 @@ def test_expire_commands_wait_until_the_clocks_of_a_majority_are_known(protocol:
     assert waiting.replies == [b":1\r\n"]
 
 
-def test_expire_commands_are_rejected_below_their_cluster_version() -> None:
+def test_expire_commands_are_rejected_at_a_cluster_version_that_lacks_them() -> None:
     cluster = Cluster("epaxos")
     cluster.turn(0, Version(1))
     assert cluster.ask(0, command("expire k 60")).startswith(b"too_new")

@@ -16,7 +16,7 @@ def send(**after: int) -> Send:
     return Send(peers=(1,), message=TimeoutNow(term=1), **after)
 
 
-def test_the_gate_holds_a_message_until_the_urgent_save_before_it_is_durable() -> None:
+def test_the_durability_gate_holds_a_message_until_the_earlier_disk_write_is_durable() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1))
     assert not gate.passes(send())
@@ -27,14 +27,14 @@ def test_the_gate_holds_a_message_until_the_urgent_save_before_it_is_durable() -
     assert list(gate.release()) == [send()]
 
 
-def test_the_gate_passes_a_message_that_is_marked_as_needing_no_sync() -> None:
+def test_the_durability_gate_passes_a_message_that_is_marked_as_needing_no_sync() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1))
     assert gate.passes(send(after=NOTHING))
     assert list(gate.release()) == []
 
 
-def test_the_gate_releases_held_messages_in_order_as_their_saves_become_durable() -> None:
+def test_the_durability_gate_releases_held_messages_in_order_as_their_disk_writes_become_durable() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1))
     assert not gate.passes(send())
@@ -49,7 +49,7 @@ def test_the_gate_releases_held_messages_in_order_as_their_saves_become_durable(
     assert len(list(gate.release())) == 1
 
 
-def test_lazy_records_are_written_with_the_next_urgent_save_or_at_the_lazy_timer() -> None:
+def test_records_that_need_no_immediate_sync_are_written_with_the_next_urgent_write_or_after_a_delay() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1, key=b"lazy", urgent=False))
     assert gate.passes(send()), "nothing waits for a lazy record"
@@ -64,7 +64,7 @@ def test_lazy_records_are_written_with_the_next_urgent_save_or_at_the_lazy_timer
     assert scc is not None and {key for key, _ in scc.puts} == {b"lazy", b"urgent"}
 
 
-def test_a_message_that_waits_for_a_lazy_record_makes_that_record_urgent() -> None:
+def test_a_message_that_waits_for_a_deferred_record_forces_that_record_to_be_written() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(save(1, urgent=False))
     assert not gate.passes(send(after=1))
@@ -74,7 +74,7 @@ def test_a_message_that_waits_for_a_lazy_record_makes_that_record_urgent() -> No
     assert list(gate.release()) == [send(after=1)]
 
 
-def test_the_gate_keeps_only_the_last_put_or_drop_of_each_key() -> None:
+def test_the_durability_gate_writes_only_the_last_put_or_delete_of_each_key() -> None:
     gate = Gate(lazy_us=5_000)
     gate.save(Save(puts=((b"a", b"1"), (b"b", b"1")), write_seq=1))
     gate.save(Save(puts=(), drops=(b"a", b"c"), write_seq=2))
@@ -84,7 +84,7 @@ def test_the_gate_keeps_only_the_last_put_or_drop_of_each_key() -> None:
     assert dict(scc.puts) == {b"b": b"1", b"c": b"3"} and scc.drops == (b"a",)
 
 
-def test_applied_records_advance_the_readable_log_only_once_durable() -> None:
+def test_executed_entries_become_readable_in_the_log_only_once_their_records_are_durable() -> None:
     gate = Gate(lazy_us=5_000)
     gate.records[b"a1"] = b"x"
     assert gate.flush(0, cursor=7) is None
@@ -111,7 +111,7 @@ def test_timers_fire_in_order_once_and_can_be_moved_and_cleared() -> None:
     assert timers.next_us == NEVER and timers.waiting() == []
 
 
-def test_piggybacked_messages_leave_together_in_order_once_the_oldest_has_lingered_enough() -> None:
+def test_messages_held_for_piggybacking_leave_together_in_order_once_the_oldest_has_waited_long_enough() -> None:
     gate = Gate(lazy_us=5_000, linger_us=1_000)
     assert gate.leave_us == NEVER
     first, second = Send(peers=(1,), message=TimeoutNow(term=1)), Send(peers=(2,), message=TimeoutNow(term=2))

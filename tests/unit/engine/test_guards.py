@@ -56,7 +56,7 @@ def test_a_start_refuses_a_record_written_by_a_newer_release(key: bytes, record:
 
 
 @pytest.mark.parametrize(("epoch", "lane"), [(1, 0), (0, 3)], ids=["another epoch", "no voter's lane"])
-def test_a_learner_refuses_a_pulled_scc_that_does_not_belong_to_its_epoch(epoch: int, lane: int) -> None:
+def test_a_learner_refuses_copied_log_entries_that_do_not_belong_to_its_epoch(epoch: int, lane: int) -> None:
     cluster = cluster_of(spare=1)
     write(cluster, A)
     cluster.heal(SECOND_US)
@@ -71,7 +71,7 @@ def test_a_learner_refuses_a_pulled_scc_that_does_not_belong_to_its_epoch(epoch:
     assert "fetch_failed" in cluster.events(D) and cluster.sites[D].engine.configuration is None
 
 
-def test_the_pieces_of_two_answers_to_one_pull_are_not_mixed() -> None:
+def test_a_learner_does_not_mix_pieces_of_two_different_answers_to_one_log_request() -> None:
     cluster = ByHand(spare=1, batch_age_us=0, pull_part_bytes=100)
     write(cluster, A, "x" * 100)
     cluster.heal(SECOND_US)
@@ -99,7 +99,7 @@ def test_a_snapshot_fetch_ignores_parts_of_another_snapshot() -> None:
     assert balance(cluster, 2) == INTACT
 
 
-def test_only_the_last_series_of_staged_sccs_counts_as_pulled() -> None:
+def test_only_the_last_series_of_log_entries_that_a_learner_has_copied_counts_as_present() -> None:
     """Release 0.2.0 began a series in each incarnation, and only one series is applied."""
     disk, ids = MemoryDisk(), [InstanceId(0, 1, lane) for lane in range(2)]
     for series, id_ in enumerate(ids, 1):
@@ -177,7 +177,7 @@ def test_a_snapshot_digest_is_agreed_or_outvoted_by_exactly_a_majority_of_voters
         assert other.has_diverged(1) == (count > n // 2)
 
 
-def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
+def test_a_disk_sync_from_an_earlier_epoch_does_not_release_a_vote_of_the_next_epoch() -> None:
     gate = Gate(lazy_us=0)
     gate.save(Save(puts=((b"old", b"vote"),), drops=(), write_seq=5, urgent=True))
     old = gate.flush(0, 0)
@@ -187,7 +187,7 @@ def test_the_sync_of_an_earlier_epoch_releases_no_vote_of_the_next() -> None:
     assert gate.durable(old.write_seq) is None and gate.durable(old.write_seq + 1) == 1
 
 
-def test_a_pull_server_vouches_only_for_sccs_that_are_durable_on_its_disk() -> None:
+def test_a_replica_confirms_to_a_learner_only_the_log_positions_that_are_durable_on_its_disk() -> None:
     """After a crash it may execute them in another order, and the requester would skip the wrong ones."""
     cluster = ByHand(spare=1, batch_age_us=0, anchor_sccs=1)
     cluster.hold_disk.add(B)

@@ -23,7 +23,7 @@ INITIAL = Configuration.founding("raft", "ABC")
 TABLE = LeaseTable((LeasedPrefix(b"eu:", ("A", "C")), LeasedPrefix(b"flags:")), 2_000_000)
 
 
-def test_a_configuration_without_a_lease_table_keeps_the_released_encoding() -> None:
+def test_a_configuration_without_read_leases_is_encoded_as_in_earlier_releases() -> None:
     released = [0, "raft", [[at, name, "", "", ""] for at, name in enumerate("ABC")], 3, "", b"", [], 0, 0, False, None]
     assert INITIAL.encode() == cbor2.dumps(released)
 
@@ -61,7 +61,7 @@ def test_an_invalid_lease_table_is_refused_with_the_reason(table: LeaseTable, ca
     assert cause in INITIAL.successor()._replace(leases=table).refusal_reason(INITIAL)
 
 
-def test_the_lease_table_keeps_the_name_of_a_removed_holder_for_its_replacement() -> None:
+def test_the_lease_table_keeps_the_name_of_a_removed_replica_so_that_its_replacement_holds_the_lease() -> None:
     before = INITIAL._replace(leases=TABLE)
     without = before.successor(voters=before.voters[:2])
     replaced = without.successor(voters=(*without.voters, Member(NO_MEMBER, "C")))

@@ -80,7 +80,7 @@ def test_pipelined_reads_of_a_counter_never_go_backwards_under_any_message_order
 
 
 @pytest.mark.parametrize("first", ["mget aa brief", "mget aa bb brief"])
-def test_no_pipelined_read_overtakes_earlier_reads_that_are_reproposed(first: str) -> None:
+def test_no_pipelined_read_overtakes_earlier_reads_that_are_proposed_again(first: str) -> None:
     """Another client creates aa and bb between the two executions of the first read. Their values are their names."""
     cluster = begun("raft")
     later = ("get aa", "get bb", "mget aa bb", "mget bb short", "keys *")
@@ -116,7 +116,7 @@ def test_pipelined_reads_that_arrive_one_by_one_take_no_more_hops_than_a_single_
     assert hops(cluster, [send(cluster, ["get n"]) for _ in range(6)]) == alone
 
 
-def test_alternating_logged_and_unlogged_reads_share_their_round_trips() -> None:
+def test_pipelined_reads_that_alternate_between_logged_and_quorum_reads_share_their_round_trips() -> None:
     cluster = begun("epaxos")
     alone = hops(cluster, [send(cluster, ["mget n other"])])
     assert hops(cluster, [send(cluster, [text]) for text in ("get n", "mget n other") * 20]) <= 2 * alone
@@ -143,7 +143,7 @@ def test_a_write_does_not_overtake_reads_in_its_batch_that_follow_a_read_of_an_e
     assert cluster.sites[READER].protocol.status()["known"][READER] == 1, "no read is proposed again"
 
 
-def test_a_deferred_read_is_retried_in_the_next_epoch() -> None:
+def test_a_pipelined_read_that_waits_for_an_earlier_read_is_retried_after_an_epoch_change() -> None:
     cluster = begun("epaxos")
     first = send(cluster, ["get n"])
     cluster.drop()

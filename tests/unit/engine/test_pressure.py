@@ -20,7 +20,7 @@ MB = 10**6
     ],
     ids=["a tenth is left", "two reserves are left", "a small disk"],
 )
-def test_disk_pressure_becomes_a_warning_before_writes_are_refused(
+def test_low_disk_space_causes_a_warning_before_writes_are_refused(
     size_bytes: int, low_bytes: int, full_bytes: int
 ) -> None:
     for left_bytes, expected in [

@@ -7,7 +7,7 @@ from epaxos.testing.byhand import get, set_
 from tests.support.epochs import SECOND_US, A, B, C, D, cluster_of, outcome
 
 
-def test_a_read_that_waits_for_the_end_of_its_epoch_is_retried_in_the_next_epoch() -> None:
+def test_a_read_that_is_blocked_by_an_epoch_change_is_retried_in_the_next_epoch() -> None:
     """A and D acknowledge a write in the new epoch, while B and C are still a majority of the old one."""
     cluster = cluster_of(spare=1)
     cluster.restart(D)

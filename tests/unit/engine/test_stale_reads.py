@@ -58,7 +58,7 @@ def slots(message: Message) -> Vector:
 
 
 @PROTOCOLS
-def test_a_stale_read_reports_its_age_once_the_first_freshness_probe_is_answered(protocol: str) -> None:
+def test_a_stale_read_reports_the_age_of_its_data_once_peers_have_first_reported_their_progress(protocol: str) -> None:
     cluster = Cluster(protocol)
     assert cluster.look(2) == ([OLD], [None])
     cluster.heal(RETRY_US)
@@ -81,7 +81,7 @@ def test_a_stale_read_works_without_a_quorum_and_reports_a_growing_age(protocol:
     assert reply == NEW and age_ms is not None and age_ms < 2_000
 
 
-def test_freshness_probes_are_sent_only_while_there_are_stale_reads() -> None:
+def test_peers_are_probed_for_the_age_of_local_data_only_while_there_are_stale_reads() -> None:
     cluster = Cluster()
     cluster.wait(2_000_000)
     assert not cluster.pick(HighestSlots)
@@ -94,7 +94,7 @@ def test_freshness_probes_are_sent_only_while_there_are_stale_reads() -> None:
     assert not cluster.pick(HighestSlots)
 
 
-def test_freshness_probes_are_not_sent_below_cluster_version_2() -> None:
+def test_peers_are_not_probed_for_the_age_of_local_data_below_cluster_version_2() -> None:
     cluster = Cluster()
     cluster.turn(2, Version(1))
     cluster.look(2)
@@ -105,7 +105,7 @@ def test_freshness_probes_are_not_sent_below_cluster_version_2() -> None:
     assert None not in cluster.look(2)[1]
 
 
-def test_a_freshness_probe_is_answered_on_a_link_slower_than_many_probe_intervals() -> None:
+def test_stale_reads_learn_their_age_even_on_a_link_that_is_slower_than_many_probe_intervals() -> None:
     cluster = Cluster(freshness_ms=1)
     cluster.look(0)
     cluster.wait(300_000)
@@ -115,7 +115,7 @@ def test_a_freshness_probe_is_answered_on_a_link_slower_than_many_probe_interval
     assert age_ms is not None and age_ms <= 300
 
 
-def test_a_freshness_answer_to_an_earlier_incarnation_is_ignored() -> None:
+def test_a_progress_report_sent_to_an_earlier_incarnation_does_not_set_the_age_of_stale_reads() -> None:
     cluster = Cluster()
     cluster.look(2)
     (question,) = cluster.pick(HighestSlots, target=1)
@@ -134,7 +134,7 @@ def test_a_freshness_answer_to_an_earlier_incarnation_is_ignored() -> None:
     assert cluster.look(2) == ([OLD], [None])
 
 
-def test_a_freshness_answer_includes_compacted_slots_after_a_restart() -> None:
+def test_the_progress_that_a_restarted_replica_reports_for_stale_reads_includes_compacted_instances() -> None:
     cluster = Cluster(checkpoint_bytes=500, log_bytes=0, away_bytes=0)
     for number in range(40):
         cluster.submit(0, set_(f"k{number}", "v"))
@@ -223,7 +223,7 @@ def test_a_stale_read_without_a_quorum_is_answered_once_the_write_before_it_fail
     assert write.errors and waiter.replies == [OLD]
 
 
-def test_a_deferred_stale_read_is_rejected_when_the_replica_shuts_down() -> None:
+def test_a_stale_read_that_waits_for_an_earlier_write_is_rejected_at_shutdown() -> None:
     cluster, waiter = Cluster(), Waiter()
     cluster.submit(2, set_("k", "new"), connection_id=7)
     cluster.read_here(2, pack_commands(SECRET, [get("k")]), waiter, connection_id=7)

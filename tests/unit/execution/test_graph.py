@@ -243,7 +243,7 @@ def test_a_restart_between_sccs_does_not_change_the_execution_order(
 
 @both
 @pytest.mark.parametrize("seed", range(100))
-def test_resuming_from_a_frontier_is_equivalent_to_restoring_its_instance_ids(version: Any, seed: int) -> None:
+def test_resuming_the_executor_from_a_snapshot_equals_restoring_each_executed_instance(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
     before = [id_ for id_ in case.payloads if rng.random() < 0.5]
     early = [(id_, payload) for id_, payload in case.payloads.items() if payload is not NOP and rng.random() < 0.3]
@@ -263,7 +263,7 @@ def test_resuming_from_a_frontier_is_equivalent_to_restoring_its_instance_ids(ve
 
 
 @both
-def test_the_executor_resumes_from_a_very_high_watermark_at_once(version: Any) -> None:
+def test_the_executor_resumes_from_a_snapshot_at_a_very_high_slot_without_visiting_each_slot(version: Any) -> None:
     executor, high = version(2), MAX_SLOT - 2
     executor.resume(Frontier((high, 0), frozenset({id_at(0, high + 2)})))
     assert executor.reached((high, 0), write(7))
@@ -284,7 +284,7 @@ def test_execution_does_not_wait_for_a_known_dependency_that_does_not_conflict(v
 
 
 @both
-def test_instances_unblocked_by_learning_a_batch_are_returned_by_the_next_decide(version: Any) -> None:
+def test_instances_execute_at_the_next_decision_once_their_dependency_is_learned_not_to_conflict(version: Any) -> None:
     executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     assert executor.missing() == (A1,)
@@ -295,7 +295,9 @@ def test_instances_unblocked_by_learning_a_batch_are_returned_by_the_next_decide
 
 
 @both
-def test_an_unknown_dependency_that_turns_out_to_conflict_stays_missing_until_it_is_decided(version: Any) -> None:
+def test_the_executor_keeps_waiting_for_a_dependency_that_turns_out_to_conflict_until_it_is_decided(
+    version: Any,
+) -> None:
     executor = version(2)
     assert executor.decide([(B1, write(2), (1, 0))]) == []
     executor.learn(A1, write(2))
@@ -305,7 +307,7 @@ def test_an_unknown_dependency_that_turns_out_to_conflict_stays_missing_until_it
 
 
 @both
-def test_missing_lists_all_direct_dependencies_that_block_execution(version: Any) -> None:
+def test_the_executor_reports_all_direct_dependencies_that_block_execution_as_missing(version: Any) -> None:
     executor = version(3)
     executor.learn(A1, write(7))
     executor.learn(A2, write(8))
@@ -315,7 +317,7 @@ def test_missing_lists_all_direct_dependencies_that_block_execution(version: Any
 
 
 @both
-def test_missing_lists_only_the_lowest_gaps_of_a_lane_and_then_the_next_gaps(version: Any) -> None:
+def test_the_executor_reports_a_bounded_number_of_missing_instances_per_replica_lowest_first(version: Any) -> None:
     executor, far = version(2), 3 * GAPS_MAX
     assert executor.decide([(B1, write(7), (far, 0))]) == []
     assert executor.missing() == tuple(id_at(0, slot) for slot in range(1, GAPS_MAX + 1))
@@ -368,7 +370,7 @@ def test_a_read_does_not_wait_for_other_reads_but_a_write_does(version: Any) -> 
         (WHOLE | READ, Batch.of(NAME, pack_barrier()), True),
     ],
 )
-def test_a_whole_state_command_conflicts_with_keyed_commands_in_both_directions(
+def test_a_command_on_the_whole_state_conflicts_with_keyed_commands_in_either_order(
     version: Any, flags: int, other: Batch, conflict: bool
 ) -> None:
     whole = batch(((0, flags),))
@@ -395,7 +397,7 @@ def test_the_graph_executor_ignores_a_repeated_decision(version: Any) -> None:
 
 
 @both
-def test_the_executed_set_is_a_watermark_plus_the_instances_beyond_it(version: Any) -> None:
+def test_the_executor_stores_executed_instances_as_a_contiguous_prefix_plus_exceptions(version: Any) -> None:
     executor = version(2)
     executor.decide([(A2, write(1), zero(2)), (B1, write(2), zero(2)), (id_at(0, 4), NOP, zero(2))])
     assert executor.executed().watermark == (0, 1)
@@ -406,7 +408,7 @@ def test_the_executed_set_is_a_watermark_plus_the_instances_beyond_it(version: A
 
 
 @both
-def test_contended_returns_one_flag_byte_for_each_command(version: Any) -> None:
+def test_the_executor_flags_each_command_that_conflicts_with_an_unexecuted_instance(version: Any) -> None:
     executor = version(2)
     executor.learn(A1, batch(((1, 0),), ((2, READ), (3, 0))))
     commands = run(((1, READ),), ((9, 0),), ((2, READ),), ((2, 0),), ((9, 0), (3, READ)), ((0, WHOLE | READ),))
@@ -464,7 +466,7 @@ def test_the_executor_accepts_instance_ids_of_an_epoch_other_than_0(version: Any
 
 
 @both
-def test_restore_is_refused_after_the_first_decision(version: Any) -> None:
+def test_the_executor_refuses_to_restore_executed_instances_after_its_first_decision(version: Any) -> None:
     executor = version(2)
     executor.restore([A1, A1])
     executor.decide([])
@@ -473,7 +475,7 @@ def test_restore_is_refused_after_the_first_decision(version: Any) -> None:
 
 
 @both
-def test_resume_is_refused_after_a_restore_or_a_decision(version: Any) -> None:
+def test_the_executor_refuses_to_resume_from_a_snapshot_after_a_restore_or_a_decision(version: Any) -> None:
     for begin in (lambda executor: executor.restore([A2]), lambda executor: executor.decide([])):
         executor = version(2)
         begin(executor)
@@ -491,7 +493,7 @@ def test_resume_is_refused_after_a_restore_or_a_decision(version: Any) -> None:
         (Frontier((1, 1), frozenset({id_at(2, 3)})), "no place"),
     ],
 )
-def test_resume_refuses_a_frontier_with_the_wrong_lanes_and_changes_nothing(
+def test_the_executor_refuses_a_snapshot_position_for_other_replicas_and_changes_nothing(
     version: Any, frontier: Frontier, match: str
 ) -> None:
     executor = version(2)

@@ -56,7 +56,7 @@ def test_lowering_a_watermark_stops_the_replica(cluster):
         protocol.step(Now(0, 0), Checkpoint(low_watermark=(0, 1, 0)))
 
 
-def test_a_preaccept_that_depends_on_an_unused_slot_of_its_lane_stops_the_replica(cluster):
+def test_proposing_a_preaccept_that_depends_on_an_unused_slot_of_the_proposer_stops_the_replica(cluster):
     cluster.sites[2].protocol.state.reserved = (0, 0, 1)
     with pytest.raises(InvariantBroken, match="covers a free slot"):
         cluster.submit(2, set_("k", "y"))

@@ -130,7 +130,7 @@ def test_a_read_depends_on_writes_and_a_write_depends_on_reads_and_writes(index_
 
 
 @both
-def test_a_whole_state_command_conflicts_with_commands_on_any_key(index_class: Any) -> None:
+def test_a_command_on_the_whole_state_conflicts_with_commands_on_any_key(index_class: Any) -> None:
     index = index_class(N)
     index.register(at(0, 1), reads(A))
     index.register(at(1, 2), writes(B))
@@ -157,7 +157,7 @@ def test_a_batch_that_names_a_key_twice_does_not_depend_on_itself(index_class: A
 
 
 @both
-def test_dependencies_in_the_lane_of_an_instance_come_only_from_its_coordinator(index_class: Any) -> None:
+def test_a_preaccept_gains_no_dependencies_on_other_instances_of_its_own_coordinator(index_class: Any) -> None:
     """Rule D2: a reordered (1, 7), (1, 5) gives (1, 5) no dependency on (1, 7)."""
     index = index_class(N)
     assert index.preaccept(at(1, 7), writes(A), (0, 5, 0)) == (0, 5, 0)
@@ -166,7 +166,9 @@ def test_dependencies_in_the_lane_of_an_instance_come_only_from_its_coordinator(
 
 
 @both
-def test_the_conflict_index_refuses_to_lead_a_slot_out_of_order_and_stays_unchanged(index_class: Any) -> None:
+def test_the_conflict_index_refuses_a_proposal_for_a_slot_below_a_known_slot_and_stays_unchanged(
+    index_class: Any,
+) -> None:
     index = index_class(N)
     index.register(at(0, 5), reads(A))
     for slot in (4, 5):
@@ -320,7 +322,7 @@ def test_garbage_collected_instances_are_no_longer_reported_as_conflicts(index_c
 
 
 @both
-def test_the_conflict_index_refuses_to_lead_a_garbage_collected_slot(index_class: Any) -> None:
+def test_the_conflict_index_refuses_a_proposal_for_a_garbage_collected_slot(index_class: Any) -> None:
     index = index_class(N)
     index.garbage_collect((5, 0, 0))
     with pytest.raises(ValueError, match="not above"):

@@ -223,7 +223,7 @@ def test_a_restarted_replica_proposes_nothing_until_a_peer_has_reported_its_high
     assert waiter.replies == [b"+OK\r\n"]
 
 
-def test_the_first_commit_query_of_a_peer_reveals_the_highest_slot_of_its_lane() -> None:
+def test_the_first_commit_query_from_a_peer_reveals_how_many_instances_that_peer_has_proposed() -> None:
     cluster = ByHand(3)
     cluster.crash(2)
     for number in range(MISSED):
@@ -313,7 +313,7 @@ def test_catch_up_repeats_a_request_at_once_when_its_link_breaks(
     assert {flight.target for flight in cluster.pick(CommitQuery, source=2)} == {target}
 
 
-def test_a_commit_query_about_all_lanes_is_not_mistaken_for_a_reconnection() -> None:
+def test_a_query_for_the_decisions_of_all_replicas_is_not_mistaken_for_a_reconnection() -> None:
     """With two replicas, or one of three suspected, every question beyond what was heard of is about all the lanes."""
     cluster = behind()
     cluster.wait(RETRY_US)
@@ -323,7 +323,7 @@ def test_a_commit_query_about_all_lanes_is_not_mistaken_for_a_reconnection() -> 
     assert questions(cluster) == [], "all that is missing was asked for a moment ago"
 
 
-def test_catch_up_repeats_an_unanswered_request_despite_the_back_off_for_that_gap() -> None:
+def test_catch_up_repeats_an_unanswered_request_even_if_the_missing_decision_was_requested_many_times() -> None:
     cluster = behind()
     cluster.wait(RETRY_US)
     query = cluster.sites[2].protocol.query

@@ -139,7 +139,7 @@ def test_a_coordinator_of_seven_takes_the_slow_path_at_once_when_a_fast_quorum_i
     assert len(cluster.pick(Accept, source=0)) == 6, "three mismatches are more than e = 2"
 
 
-def test_a_fast_commit_without_the_vote_of_its_witness_is_durable_before_it_is_announced() -> None:
+def test_a_fast_commit_that_lacks_the_vote_of_one_required_peer_is_durable_before_it_is_announced() -> None:
     cluster = ByHand(3)
     waiter = cluster.submit(0, set_("k", "v"))
     cluster.pass_on(PreAccept, target=2)

@@ -41,7 +41,7 @@ def write(cluster: ByHand, us: int) -> Waiter:
     return waiter
 
 
-def test_a_recovery_with_a_partial_list_of_competing_commands_waits_for_cluster_version_4() -> None:
+def test_a_recovery_that_can_list_only_some_conflicting_commands_waits_for_cluster_version_4() -> None:
     cluster = orphaned(3, competitors=2)
     for site in SURVIVORS:
         cluster.turn(site, Version(ValidatePart.since - 1))
@@ -53,7 +53,9 @@ def test_a_recovery_with_a_partial_list_of_competing_commands_waits_for_cluster_
     assert waiter.replies
 
 
-def test_the_work_of_waiting_recoveries_is_linear_in_the_number_of_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_work_of_recoveries_that_wait_for_conflicting_commands_is_linear_in_their_number(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     looks, get = [0], State.get
 
     def counted(state: State, id_: InstanceId) -> Instance | None:

@@ -27,14 +27,14 @@ class Link:
 
 
 @pytest.mark.parametrize("jitter_us", [0, 50 * MS, 100 * MS])
-def test_ping_jitter_is_not_mistaken_for_a_queue_and_does_not_hide_a_queue(jitter_us: int) -> None:
+def test_ping_times_tell_network_jitter_from_a_congested_link(jitter_us: int) -> None:
     link = Link(jitter_us)
     assert all([link.ping() for _ in range(100)][20:])
     assert not link.peers.is_clear(1, link.now_us + PING_US + 800 * MS), "a ping is overdue"
     assert not link.ping(800 * MS)
 
 
-def test_a_lasting_queue_on_a_link_does_not_become_the_baseline_round_trip() -> None:
+def test_lasting_congestion_of_a_link_does_not_become_its_baseline_round_trip() -> None:
     link = Link(0)
     link.ping()
     assert not any(link.ping((1 + number % 4) * 500 * MS) for number in range(200))

@@ -179,7 +179,7 @@ def test_a_slot_that_peers_filled_with_a_nop_does_not_enlarge_the_proposal_windo
     assert cluster.sites[0].engine.admission.in_flight.credit == 2
 
 
-def test_blocked_execution_queries_the_coordinator_first_and_then_all_peers() -> None:
+def test_a_replica_whose_execution_is_blocked_asks_the_coordinator_for_the_decision_and_then_all_peers() -> None:
     cluster = ByHand(3)
     cluster.submit(0, append("k", "a"))
     cluster.pass_on(PreAccept, target=1)
@@ -225,7 +225,7 @@ def test_a_replica_that_missed_every_message_of_a_command_still_learns_it() -> N
     assert converged(cluster)
 
 
-def test_executed_instances_leave_memory_and_are_answered_from_the_log() -> None:
+def test_executed_instances_are_dropped_from_memory_and_queries_for_them_are_answered_from_disk() -> None:
     cluster = ByHand(3, lazy_us=1_000)
     cluster.submit(0, set_("k", "x"))
     cluster.settle()
@@ -236,7 +236,7 @@ def test_executed_instances_leave_memory_and_are_answered_from_the_log() -> None
     assert answer.message.payload == batch()
 
 
-def test_a_commit_query_gets_a_bounded_answer_and_none_for_unknown_slots() -> None:
+def test_a_query_for_decisions_gets_a_bounded_answer_and_no_answer_for_unknown_instances() -> None:
     cluster = ByHand(3)
     for i in range(INTERNAL_LIMITS.catch_up_ids + 5):
         cluster.submit(0, set_(f"k{i}", "v"), connection_id=i)

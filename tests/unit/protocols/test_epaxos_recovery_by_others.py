@@ -95,7 +95,7 @@ def test_s7_mutually_waiting_recoveries_give_up_quorums_whose_members_have_crash
         assert decision(cluster, C, id_) == decision(cluster, D, id_) == decision(cluster, E, id_) is not None
 
 
-def test_a_recovery_restarts_when_a_quorum_member_falls_silent_before_validating() -> None:
+def test_a_recovery_restarts_when_a_quorum_member_stops_answering_before_the_validation_phase() -> None:
     cluster = ByHand(5)
     lead(cluster, A, "x", C, D)
     cluster.crash(A)
@@ -141,7 +141,7 @@ def test_a_recovery_ends_when_a_quorum_member_answers_with_the_commit() -> None:
     assert not cluster.sites[C].protocol.state.facts
 
 
-def test_validation_reads_no_old_executed_instances_that_do_not_conflict_from_disk(monkeypatch):
+def test_the_validation_phase_of_a_recovery_does_not_load_old_unrelated_instances_from_disk(monkeypatch):
     cluster = ByHand(5)
     for number in range(20):
         for site in range(5):
@@ -159,7 +159,7 @@ def test_validation_reads_no_old_executed_instances_that_do_not_conflict_from_di
     assert decision(cluster, D, InstanceId(0, 21, A)) is not None
 
 
-def test_validation_finds_a_conflicting_command_known_only_from_its_commit() -> None:
+def test_the_validation_phase_of_a_recovery_finds_a_conflicting_command_known_only_from_its_commit() -> None:
     """C hears only the decision of the command. A recovery that validates a conflicting command must find it."""
     cluster = ByHand(5)
     lead(cluster, A, "x", B, D, answers=(B, D))

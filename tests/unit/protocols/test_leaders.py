@@ -123,7 +123,7 @@ def salvaged(cluster: ByHand, *sites: int) -> list[Salvaged]:
 
 
 @EACH
-def test_salvage_prefers_the_entry_of_the_later_leader(protocol: str) -> None:
+def test_disaster_recovery_from_a_minority_prefers_the_log_entry_of_the_later_leader(protocol: str) -> None:
     cluster = led(protocol)
     cluster.submit(A, set_("k", "old"))
     cluster.drop()
@@ -135,7 +135,7 @@ def test_salvage_prefers_the_entry_of_the_later_leader(protocol: str) -> None:
         assert isinstance(found.payload, Batch) and b"new" in found.payload.packed
 
 
-def test_salvage_merges_votes_and_reports_gaps() -> None:
+def test_disaster_recovery_from_a_minority_merges_paxos_votes_and_reports_missing_entries() -> None:
     cluster = led("paxos", 5)
     for connection_id, key in enumerate("abc", 1):
         cluster.submit(A, set_(key, "1"), connection_id=connection_id)

@@ -59,7 +59,7 @@ def test_compacted_raft_entries_are_deleted_a_few_at_a_time_as_later_entries_exe
     assert _entries(cluster, 0) == list(range(1, 17)), "the others keep theirs"
 
 
-def test_garbage_collected_raft_entries_stay_readable_until_they_are_compacted() -> None:
+def test_raft_entries_dropped_from_memory_stay_readable_on_disk_until_compaction() -> None:
     cluster = led()
     _executes(cluster, 5)
     _tell(cluster, 1, GarbageCollect(low_watermark=4))

@@ -94,7 +94,7 @@ def test_a_leader_pipelines_entries_up_to_its_window_without_waiting_for_answers
     assert all(waiter.replies == [b"+OK\r\n"] for waiter in waiters)
 
 
-def test_a_lost_entry_is_detected_by_the_next_entry_and_resent() -> None:
+def test_a_lost_raft_entry_is_detected_when_the_next_entry_arrives_and_is_resent() -> None:
     cluster = led()
     first = cluster.submit(0, append("k", "a"))
     cluster.drop(AppendEntries)
@@ -116,7 +116,7 @@ def test_an_entry_counts_towards_the_commit_quorum_only_where_it_is_durable() ->
     assert waiter.replies == [b"+OK\r\n"]
 
 
-def test_a_late_append_entries_does_not_lower_the_commit_index() -> None:
+def test_a_delayed_append_entries_message_does_not_lower_the_commit_index() -> None:
     cluster = led()
     cluster.submit(0, set_("a", "1"))
     old = cluster.pick(AppendEntries, target=1)[0]
@@ -177,7 +177,7 @@ def test_the_replication_window_shrinks_while_entries_queue_and_regrows_on_a_rou
     assert sizes[0] == sizes[-1] > 250 and min(sizes) <= 4
 
 
-def test_a_batch_is_forwarded_again_with_back_off() -> None:
+def test_a_follower_forwards_an_undecided_batch_to_the_leader_again_with_back_off() -> None:
     cluster = led()
     cluster.submit(1, append("k", "x"))
     follower, copies = raft(cluster, 1), []
@@ -189,7 +189,7 @@ def test_a_batch_is_forwarded_again_with_back_off() -> None:
     assert copies == [2, 2, 3, 3, 3, 3, 4, 4, 4, 4, 5]
 
 
-def test_a_lost_batch_is_forwarded_again_while_later_ones_are_decided() -> None:
+def test_a_follower_forwards_a_lost_batch_again_even_while_its_later_batches_are_decided() -> None:
     cluster = led()
     lost = cluster.submit(1, append("k", "x"))
     cluster.drop(source=1)

@@ -58,7 +58,7 @@ def test_a_new_data_directory_records_its_cluster_and_replica(tmp_path: Path) ->
         assert seen == identity
 
 
-def test_the_incarnation_grows_at_every_start_and_nothing_else_changes(tmp_path: Path) -> None:
+def test_each_start_increments_the_incarnation_number_and_keeps_the_rest_of_the_identity(tmp_path: Path) -> None:
     before: dict[str, Any] = {}
     for start in range(1, 5):
         with opened(tmp_path, release=f"1.2.{start}") as directory:
@@ -73,7 +73,7 @@ def test_the_incarnation_grows_at_every_start_and_nothing_else_changes(tmp_path:
         before = after
 
 
-def test_two_disks_never_share_an_id(tmp_path: Path) -> None:
+def test_two_data_directories_never_share_a_disk_id(tmp_path: Path) -> None:
     with opened(tmp_path / "a") as a, opened(tmp_path / "b") as b:
         assert a.identity.disk != b.identity.disk
 
@@ -177,7 +177,9 @@ def test_a_member_that_was_never_met_can_be_renamed(tmp_path: Path) -> None:
         store.close()
 
 
-def test_a_sole_voter_keeps_its_membership_when_it_is_restarted_as_a_joiner(tmp_path: Path) -> None:
+def test_the_data_directory_of_a_sole_voter_keeps_its_membership_when_it_is_started_as_a_joining_replica(
+    tmp_path: Path,
+) -> None:
     opened(tmp_path, replace(OURS, members=("CA",))).close()
     with opened(tmp_path, replace(OURS, joined=True)) as directory:
         assert (directory.identity.members, directory.identity.joined) == (("CA",), False)
@@ -191,7 +193,7 @@ def test_an_identity_with_a_newer_schema_is_refused_regardless_of_its_fields(tmp
         raise AssertionError("looked at what is not understood")
 
 
-def test_records_without_an_identity_are_refused(tmp_path: Path) -> None:
+def test_a_data_directory_with_records_but_no_identity_file_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path) as directory:
         WalStore.open(directory.records).close()
     (tmp_path / "identity").unlink()
@@ -253,7 +255,7 @@ def test_no_flipped_bit_changes_the_identity_file_unnoticed(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("damage", damaged_identities())
-def test_a_damaged_identity_is_refused_and_left_as_it_is(tmp_path: Path, damage: str) -> None:
+def test_a_damaged_identity_file_is_refused_and_left_unchanged(tmp_path: Path, damage: str) -> None:
     garbage = damaged_identities()[damage]
     (tmp_path / "identity").write_bytes(garbage)
     with pytest.raises(StorageError, match=r"the file 'identity' is damaged .* move the directory aside"):

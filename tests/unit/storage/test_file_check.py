@@ -32,7 +32,7 @@ def root_offset(data: bytearray, at: int) -> int:
 
 
 @pytest.mark.parametrize("lib_version", [0, 1])
-def test_the_file_check_passes_an_intact_file_after_every_commit(tmp_path: Path, lib_version: int) -> None:
+def test_the_lmdb_file_check_passes_an_intact_file_after_every_commit(tmp_path: Path, lib_version: int) -> None:
     rng = random.Random(1)
     for _ in range(25):
         with lmdb.open(str(tmp_path), map_size=1 << 28, sync=False, lib_version=lib_version) as env:
@@ -42,7 +42,7 @@ def test_the_file_check_passes_an_intact_file_after_every_commit(tmp_path: Path,
 
 
 @pytest.mark.parametrize("root_at", [FREE_ROOT_AT, ROOT_AT])
-def test_the_file_check_refuses_a_zeroed_page_but_ignores_the_free_list_for_readers(
+def test_the_lmdb_file_check_refuses_a_zeroed_page_but_a_read_only_check_skips_the_free_list(
     tmp_path: Path, root_at: int
 ) -> None:
     data = filled(tmp_path)
@@ -59,7 +59,7 @@ def test_the_file_check_refuses_a_zeroed_page_but_ignores_the_free_list_for_read
 
 
 @pytest.mark.parametrize("root_at", [FREE_ROOT_AT, ROOT_AT])
-def test_the_file_check_refuses_a_root_page_beyond_the_end_of_the_file(tmp_path: Path, root_at: int) -> None:
+def test_the_lmdb_file_check_refuses_a_root_page_beyond_the_end_of_the_file(tmp_path: Path, root_at: int) -> None:
     data = filled(tmp_path)
     data[root_at + 7] ^= 0x10
     data[LAST_PAGE_AT + 1] ^= 0x10  # the file seems short, so the check of its length walks the trees
@@ -68,7 +68,7 @@ def test_the_file_check_refuses_a_root_page_beyond_the_end_of_the_file(tmp_path:
         check_file(tmp_path)
 
 
-def test_the_file_check_refuses_a_wrong_key_in_a_branch_page(tmp_path: Path) -> None:
+def test_the_lmdb_file_check_refuses_a_wrong_key_in_a_branch_page(tmp_path: Path) -> None:
     data = filled(tmp_path)
     at = root_offset(data, ROOT_AT)
     data[data.rindex(b"key0", at, at + PAGE) + 6] += 1
@@ -77,7 +77,7 @@ def test_the_file_check_refuses_a_wrong_key_in_a_branch_page(tmp_path: Path) -> 
         check_file(tmp_path)
 
 
-def test_the_file_check_passes_a_file_in_which_only_a_value_is_damaged(tmp_path: Path) -> None:
+def test_the_lmdb_file_check_passes_a_file_in_which_only_a_value_is_damaged(tmp_path: Path) -> None:
     data = filled(tmp_path)
     (tmp_path / DATA_FILE).write_bytes(data.replace(frame(b"key0250", bytes(100)), b"x" * 104))
     check_file(tmp_path)

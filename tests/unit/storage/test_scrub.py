@@ -56,7 +56,7 @@ def test_a_scrub_during_commits_reports_no_damage(store):
         assert scrubbed(store, write) == ([], "")
 
 
-def test_a_scrub_ends_although_the_log_grows_faster_than_it_reads(store):
+def test_a_disk_scrub_ends_although_the_log_grows_faster_than_the_scrub_reads(store):
     numbers = iter(range(1, 30))
 
     def append():

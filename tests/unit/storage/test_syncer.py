@@ -26,7 +26,7 @@ def wakeup() -> Iterator[system.WakeupFd]:
 
 
 @pytest.mark.parametrize("worker", WORKERS)
-def test_the_syncer_counts_a_write_only_after_it_is_on_disk_in_order(
+def test_the_wal_sync_thread_counts_a_write_only_after_it_and_all_earlier_writes_are_on_disk(
     worker: type[Worker], wakeup: system.WakeupFd, tmp_path: Path
 ) -> None:
     fd = os.open(tmp_path / "log", os.O_RDWR | os.O_CREAT)
@@ -49,7 +49,7 @@ def test_the_syncer_counts_a_write_only_after_it_is_on_disk_in_order(
 
 
 @pytest.mark.parametrize("worker", WORKERS)
-def test_a_write_error_ends_the_syncer_thread_and_no_later_write_counts_as_synced(
+def test_a_write_error_ends_the_wal_sync_thread_and_no_later_write_counts_as_synced(
     worker: type[Worker], wakeup: system.WakeupFd, tmp_path: Path
 ) -> None:
     (tmp_path / "log").touch()
@@ -77,6 +77,6 @@ assert calls
 """
 
 
-def test_syncer_progress_can_be_read_during_garbage_collection_without_a_deadlock() -> None:
+def test_progress_of_the_wal_sync_thread_can_be_read_during_python_garbage_collection_without_deadlock() -> None:
     """A collection may run any Python code, so a lock held at that time would never be released."""
     subprocess.run([sys.executable, "-c", IN_GARBAGE], check=True, timeout=60)

@@ -34,7 +34,7 @@ def opened(path: Path, **sizes: int) -> Iterator[tuple[Table, Callable[[Records]
         yield table, commit
 
 
-def test_the_lmdb_map_grows_to_its_maximum_and_then_the_table_fails(tmp_path: Path) -> None:
+def test_the_lmdb_file_grows_to_its_size_limit_and_then_commits_fail(tmp_path: Path) -> None:
     with opened(tmp_path, first_map_bytes=1 << 16, map_bytes=1 << 20) as (table, commit):
         while table.failure is None:
             half_read = table.scan(b"", END_OF_KEYS)
@@ -46,7 +46,9 @@ def test_the_lmdb_map_grows_to_its_maximum_and_then_the_table_fails(tmp_path: Pa
         assert list(dict(again.scan(b"", END_OF_KEYS))) == [b"%04d" % number for number in range(table.durable)]
 
 
-def test_a_large_commit_grows_the_map_several_times_and_its_deletion_frees_the_space(tmp_path: Path) -> None:
+def test_a_large_lmdb_commit_grows_the_file_several_times_and_deleting_its_records_frees_the_space(
+    tmp_path: Path,
+) -> None:
     keys = [b"%02d" % number for number in range(50)]
     with opened(tmp_path, first_map_bytes=1 << 16, map_bytes=1 << 24) as (table, commit):
         empty = table.free_space
@@ -59,7 +61,7 @@ def test_a_large_commit_grows_the_map_several_times_and_its_deletion_frees_the_s
 
 
 @pytest.mark.parametrize("room_bytes", [0, 10_000], ids=["nothing more fits", "a write is cut short"])
-def test_a_table_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, room_bytes: int) -> None:
+def test_an_lmdb_commit_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, room_bytes: int) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with opened(tmp_path) as (table, commit):
         resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, limits[1]))
@@ -73,14 +75,14 @@ def test_a_table_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, 
         assert table.get(b"k") is None
 
 
-def test_a_table_commit_that_runs_out_of_memory_reports_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_lmdb_commit_that_runs_out_of_memory_reports_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("epaxos.storage.lmdb.commit", lambda *_: bytes(1 << 60))
     with opened(tmp_path) as (table, commit):
         commit({b"k": b"v"})
         assert "out of memory" in str(table.failure)
 
 
-def test_table_reads_continue_while_a_commit_is_blocked_and_closing_loses_nothing(tmp_path: Path) -> None:
+def test_lmdb_reads_continue_while_a_commit_is_blocked_and_closing_loses_nothing(tmp_path: Path) -> None:
     hold = "import lmdb, sys; held = lmdb.open(sys.argv[1]).begin(write=True); print(flush=True); sys.stdin.read()"
     words = [sys.executable, "-c", hold, tmp_path]
     with (
@@ -95,7 +97,7 @@ def test_table_reads_continue_while_a_commit_is_blocked_and_closing_loses_nothin
 
 
 @pytest.mark.parametrize("damage", ["count", "key"])
-def test_the_file_check_finds_a_flipped_bit_that_hides_records(tmp_path: Path, damage: str) -> None:
+def test_the_lmdb_file_check_finds_a_flipped_bit_that_hides_records(tmp_path: Path, damage: str) -> None:
     with opened(tmp_path) as (_, commit):
         commit({b"vote%d" % number: b"yes" for number in range(7)})
     data = bytearray((tmp_path / "data.mdb").read_bytes())

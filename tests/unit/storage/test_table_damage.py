@@ -136,7 +136,7 @@ def test_an_unreadable_value_counts_as_a_damaged_record_until_it_is_replaced(
         assert restarted.get(b"s") == value
 
 
-def test_a_start_evicts_a_failed_read_from_the_page_cache(store, tmp_path, lose_sector, monkeypatch):
+def test_a_start_drops_the_page_cache_of_a_data_file_after_a_read_error(store, tmp_path, lose_sector, monkeypatch):
     store.close()
     lose_sector(3)
     monkeypatch.setattr(os, "posix_fadvise", advise := Mock())
@@ -144,7 +144,7 @@ def test_a_start_evicts_a_failed_read_from_the_page_cache(store, tmp_path, lose_
     advise.assert_any_call(ANY, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def test_a_start_names_the_remedy_for_an_unreadable_page_of_lmdb(store, tmp_path, monkeypatch):
+def test_a_start_that_cannot_read_an_lmdb_page_advises_replacing_the_replica(store, tmp_path, monkeypatch):
     store.close()
     monkeypatch.setattr("epaxos.storage.file_check.verify", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
     with pytest.raises(StorageError, match=r"damaged.*EIO.*members replace"):
@@ -174,7 +174,7 @@ def test_a_start_tolerates_one_unreadable_copy_of_the_newest_write_batch(tmp_pat
         assert restarted.get(b"t") == b"<newest>"
 
 
-def test_a_value_without_its_first_page_is_never_deleted_and_does_not_stop_the_store(store, tmp_path):
+def test_a_large_value_whose_first_lmdb_page_is_damaged_is_never_deleted_and_does_not_stop_the_store(store, tmp_path):
     with (file := tmp_path / "data.mdb").open("r+b") as opened:
         os.pwrite(opened.fileno(), bytes(512), places(file, b"<large>")[0] // 4096 * 4096)
     found, scrub = scrubbed(store)

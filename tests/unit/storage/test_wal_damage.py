@@ -103,7 +103,7 @@ def test_wal_recovery_refuses_a_file_truncated_among_its_write_batches() -> None
                 disk.check_recovery(disk.data[: at + rng.choice((0, 1, PAGE))])
 
 
-def test_a_wal_with_one_copy_of_each_write_batch_may_end_at_its_last_batch() -> None:
+def test_a_wal_in_the_older_format_without_duplicate_batches_is_not_mistaken_for_a_truncated_file() -> None:
     batches = (wal.encode_write_batch(write_batch(n, [(b"k", b"v")]), PAGE, 1, 7, n, n - 1) for n in (1, 2, 3))
     wal.check_not_cut("log", b"".join(part for parts in batches for part in parts), Position(7, 1), PAGE)
 

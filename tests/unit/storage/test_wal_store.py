@@ -80,7 +80,7 @@ def test_the_wal_store_passes_the_conformance_suite(check: Check, log_bytes: int
 
 
 @pytest.mark.parametrize("check", STORE_CHECKS, ids=lambda check: check.__name__)
-def test_the_wal_store_passes_the_conformance_suite_with_the_pure_syncer(
+def test_the_wal_store_passes_the_conformance_suite_without_the_compiled_sync_thread(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_file, "Syncer", partial(Syncer, worker=PureWorker))
@@ -109,7 +109,7 @@ def written(path: Path, write_batches: int, value: bytes = b"x" * 100) -> tuple[
     return store, expected
 
 
-def test_a_table_without_a_wal_opens_and_stays_readable_without_it(tmp_path: Path) -> None:
+def test_an_lmdb_store_from_before_the_wal_opens_and_stays_readable_by_the_older_code(tmp_path: Path) -> None:
     older = Table.open(tmp_path / "records")
     older.take({b"i": b"old"})
     older.close()
@@ -196,7 +196,9 @@ def test_a_wal_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, ro
     store.close()
 
 
-def test_a_full_table_stalls_the_store_and_the_next_start_has_all_acknowledged_writes(tmp_path: Path) -> None:
+def test_the_store_stalls_when_lmdb_reaches_its_size_limit_and_a_restart_has_all_acknowledged_writes(
+    tmp_path: Path,
+) -> None:
     store = WalStore.open(tmp_path / "records", map_bytes=1 << 20, log_bytes=1 << 18)
     for write_seq in range(1, 700):
         store.write(write_batch(write_seq, [(b"%06d" % write_seq, bytes(3_000))]))
@@ -256,7 +258,7 @@ def held() -> tuple[set[str], int]:
     return set(os.listdir("/proc/self/fd")), threading.active_count()
 
 
-def test_a_start_that_runs_out_of_descriptors_says_so_and_leaves_none_open(tmp_path: Path) -> None:
+def test_a_start_that_runs_out_of_file_descriptors_says_so_and_leaves_none_open(tmp_path: Path) -> None:
     """It fails at every place where it needs one."""
     volume, owner = (
         DirectoryVolume(tmp_path / "data"),
@@ -341,7 +343,7 @@ def test_opening_a_path_that_is_not_a_store_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("map_bytes", "is_large"), [(1 << 27, False), (1 << 30, True)])
-def test_the_wal_grows_for_speed_only_if_the_map_has_room(tmp_path, map_bytes, is_large):
+def test_the_wal_grows_for_large_write_batches_only_if_the_storage_size_limit_allows(tmp_path, map_bytes, is_large):
     store = WalStore.open(tmp_path, map_bytes=map_bytes)
     for write_seq in range(1, 21):
         store.write(write_batch(write_seq, [(b"k", bytes(500_000))]))
