@@ -78,8 +78,8 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applier",
-                "                yield scc, self.commands\n",
-                "                yield scc, self.commands\n"
+                "                self._take_positions()\n",
+                "                self._take_positions()\n"
                 "        for session in self.sessions._sessions.values():\n"
                 "            session.executed = NumberSet()\n",
             ),
