@@ -146,7 +146,7 @@ cdef class ConflictIndex:
     # into.
     cdef uint64_t *all
     cdef uint64_t *whole  # each lane's highest write and read slot among commands that touch the whole state
-    cdef uint64_t *low_watermark  # n slots: instances up to these are garbage-collected, and never reported
+    cdef uint64_t *low_watermark  # per lane, the slot up to which instances are garbage-collected and not reported
     cdef uint64_t *deps  # n slots of scratch space: the result of `find_conflicts`
     cdef uint64_t *given  # n slots of scratch space: the vector that `check_vector` validated last
     cdef uint32_t *found  # scratch space: the block number of each entry of the current batch. Owned

@@ -676,7 +676,7 @@ class Recoverer:
     def back_off_us(self, id_: InstanceId) -> int:
         """Return the pause before the next attempt to recover `id_`.
 
-        It doubles with each attempt by this replica, or with each round of ballots that the replicas have used.
+        It doubles with this replica's attempts, or with the rounds of ballots that all have used if those are more.
 
         Round trips may be longer than any that was measured. With a fixed pause recoverers would outbid each other for
         ever.

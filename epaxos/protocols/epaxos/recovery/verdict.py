@@ -155,7 +155,8 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     # coordinates a conflicting instance, and so cannot have agreed. Propose a NOP (V3).
     if minimal and any(other.lane not in recovery.quorum for other in immediate):
         return give_up
-    # A conflicting instance proves that `id_` was not decided on the fast path (W1, W3).
+    # A conflicting instance that does not depend on `id_` has won against it (`beats`). So `id_` was not decided on
+    # the fast path (W1, W3).
     if any(beats(state, id_, other) for other in recovery.against):
         return give_up
     # Every conflicting instance is now decided as a NOP, or with a dependency on `id_` (W2).
