@@ -2,10 +2,12 @@
 
 import ast
 import asyncio
+import math
 import queue
 import re
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -15,6 +17,7 @@ import trio
 import epaxos
 from epaxos.engine.snapshot.history import History as RetainedLog
 from epaxos.machines.interface import PlainLog
+from epaxos.shell.log_end import LogEnd
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import WITHIN_S
@@ -254,6 +257,33 @@ async def test_the_example_in_the_manual_reads_a_key_to_its_end_and_follows_it_w
         await ca.append(b"new", key=b"order-7")
         assert (names["events"], (await anext(names["entries"])).payload) == ([b"old"], b"new")
         assert ca.status()["checkpoints"]["executed"] == 0
+
+
+@pytest.mark.trio
+async def test_follow_false_rejects_all_tasks_of_a_shared_iterator_at_one_deadline(autojump_clock, cluster_text):
+    async def work():
+        with pytest.raises(epaxos.Rejected, match="It lags"):
+            await anext(entries)
+
+    async with serving(cluster_text, request_timeout_ms=1_000) as cluster:
+        cut_off(cluster, "VA")
+        entries, began_s = cluster.replicas["VA"].log(follow=False), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(work)
+        assert trio.current_time() - began_s == pytest.approx(1, abs=0.1)
+
+
+def test_follow_false_is_rejected_in_a_thread_that_waits_while_the_replica_stops(configure, monkeypatch):
+    is_waiting = threading.Event()
+    monkeypatch.setattr(LogEnd, "look", lambda *_: is_waiting.set())
+    monkeypatch.setattr(LogEnd, "wake_s", lambda *_: math.inf)
+    with ThreadPoolExecutor(1) as pool:
+        with opened(configure(1), "CA", "data", PlainLog) as replica:
+            loading = pool.submit(list, replica.log(follow=False))
+            assert is_waiting.wait(WITHIN_S)
+        with pytest.raises(epaxos.Rejected, match="closed"):
+            loading.result(WITHIN_S)
 
 
 # -- positions that are not of this log
