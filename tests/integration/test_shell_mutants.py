@@ -139,7 +139,7 @@ MUTANTS = {
         "else (head, False)",
     ),
     "a-sole-initial_member-is-deaf": (
-        "founding has_grown",
+        "bootstrap has_grown",
         "peers.rollback_check",
         "len(names) == 1 and",
         "False and",
