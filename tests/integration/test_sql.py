@@ -277,6 +277,22 @@ async def test_stale_queries_take_no_turn_and_count_in_the_status(autojump_clock
         assert replica.status()["state_age_ms"] < 3_000
 
 
+@pytest.mark.trio
+async def test_last_values_of_a_handle_pass_into_run_and_out_of_it(autojump_clock, make_config):
+    class Runs(epaxos.SqliteMachine):
+        def run(self, execute, command):
+            return [execute(sql) for sql in command][-1]
+
+    async with three(make_config(3), Runs) as (cluster, handles):
+        db, last = epaxos.sql(cluster.replicas["CA"]), "SELECT last_insert_rowid(), changes()"
+        await db.run(["INSERT INTO job (id) VALUES (19), (20)", "SELECT 1"])
+        await handles["CA"].execute("INSERT INTO job (id) VALUES (555)")
+        assert await db.run(["SELECT last_insert_rowid()"]) == [[20]]
+        assert await db.query(last) == await db.execute(last) == [(20, 2)]
+        await db.run(["INSERT INTO job (id) VALUES (0)"])
+        assert await db.execute(last) == [(0, 1)]
+
+
 class Dated(epaxos.Replicated):
     @epaxos.writes
     def stamp(self) -> int:

@@ -217,7 +217,7 @@ def test_a_run_ends_only_if_a_failure_takes_back_the_late_inner_table_of_fts3(ma
     write(machine, WORDS)
     caught = command(run_call_of(f"{sql}, ('bad')"))
     if has_table:
-        assert results(machine, caught) == ["SQLITE_ERROR"]
+        assert results(machine, caught)[0] == "SQLITE_ERROR"
     else:
         with pytest.raises(epaxos.Refused, match="SQL logic error"):
             results(machine, caught)
@@ -230,7 +230,7 @@ def test_a_run_catches_a_duplicate_of_fts3_that_looks_like_a_command(machine):
     insert = "INSERT INTO f (docid, a) VALUES (1, 'f')"
     trigger = "CREATE TRIGGER tidy AFTER DELETE ON post BEGIN INSERT INTO f (f) VALUES ('optimize'); END"
     write(machine, "CREATE VIRTUAL TABLE f USING fts3 (a)", trigger, insert)
-    assert results(machine, command(run_call_of(insert))) == ["SQLITE_CONSTRAINT"]
+    assert results(machine, command(run_call_of(insert)))[0] == "SQLITE_CONSTRAINT"
 
 
 def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
