@@ -28,6 +28,13 @@ def test_an_unknown_holder_is_refused(capsys: pytest.CaptureFixture[str]) -> Non
     assert "XX" in capsys.readouterr().err
 
 
+def test_compare_says_when_no_voter_is_placed_at_a_holder(capsys: pytest.CaptureFixture[str]) -> None:
+    line = "bench compare --backend virtual --replicas 3 --clients CA,VA --local-reads JP --reads 50 --conflicts 0"
+    with pytest.raises(SystemExit, match="0"):
+        run([*line.split(), "--leaders", "best", "--seconds", "1", "--seeds", "1", "--json"])
+    assert "epaxos, raft: no voter is at JP, so no read is local." in json.loads(capsys.readouterr().out)["notes"]
+
+
 @pytest.mark.slow
 def test_the_benchmark_measures_what_the_planner_computes(capsys: pytest.CaptureFixture[str]) -> None:
     choices = planned(capsys, "all")
