@@ -34,7 +34,6 @@ from epaxos.testing.operations.embedded.steps import play as play_embedded
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.system import virtual_system
 from epaxos.testing.operations.world import Feature, World
-from epaxos.testing.sim.seeds import spare_collector
 from epaxos.testing.sim.workers import as_ready
 
 STEPS_A_SEED: Final = 5
@@ -144,6 +143,7 @@ def _run(program: Program, result: Result, load: str, trace: bool) -> str:
         patch("signal.set_wakeup_fd", return_value=-1),  # a real signal would wake a task, and shift the random order
     ):
         try:
+            gc.disable()  # a run becomes garbage as a whole, and hardly any of it does before
             # An interrupt goes to the main task only: a virtual process would take it for its own.
             main, clock = partial(_main, program, result, load, trace), MockClock(autojump_threshold=0)
             trio.run(main, clock=clock, restrict_keyboard_interrupt_to_checkpoints=True)
@@ -154,6 +154,8 @@ def _run(program: Program, result: Result, load: str, trace: bool) -> str:
             if not isinstance(error, Violation):
                 result.story.extend("".join(traceback.format_exception(error)).splitlines())
             return str(error) if isinstance(error, Violation) else f"a crash: {error!r}"
+        finally:
+            gc.enable()
     return ""
 
 
@@ -162,13 +164,8 @@ def run_seeds(program: Program, seeds: Iterable[int], jobs: int = 1, load: str |
     if jobs == 1:
         yield from map(partial(run_seed, program, load=load), seeds)
         return
-    for _, result in as_ready(partial(_run_and_collect, program, load), seeds, jobs, spare_collector):
+    for _, result in as_ready(partial(run_seed, program, load=load), seeds, jobs, gc.freeze):
         yield result
-
-
-def _run_and_collect(program: Program, load: str | None, seed: int) -> Result:
-    gc.collect()
-    return run_seed(program, seed, load=load)
 
 
 async def _main(program: Program, result: Result, load: str, trace: bool) -> None:

@@ -55,8 +55,7 @@ class Consumer:
             await self._begin_again(replica, error)
             return False
         check_alive()
-        missing = [item for item in due if item not in self._seen and not follow]
-        demand(not missing, f"a consumer misses entries: by {self._kind} at {replica.name}, {missing[:5]}")
+        demand(follow or {*due} <= {*self._seen}, f"a consumer misses entries: by {self._kind} at {replica.name}")
         if self._kind == "offset" and not follow:
             self._position, self._restores = {"after": entries.position}, len(self._life.restored)
         return True
@@ -78,8 +77,7 @@ class Consumer:
         if is_truncated and "of" in self._position:
             self._position = {"checkpoint": self._checkpoint}
             return
-        since = life.restored[self._restores :]
-        went_back = self._restores and since and min(since) < life.restored[self._restores - 1]
+        went_back = self._restores and min(life.restored[self._restores - 1 :]) < life.restored[self._restores - 1]
         has_snapshot_only = life.restored or not life.retains_log or PROCESS.get().host.identity.get("joined")
         is_due = went_back or (is_truncated and life.machine and has_snapshot_only)
         demand(is_due, f"a consumer's position is refused: by {self._kind} at {replica.name}, {error}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,8 +28,6 @@ RECONNECTS_S: Final = 4
 NO_MACHINE: Final = "--no-machine"
 """The flag of a program that has lost the argument `machine`."""
 
-Call = Callable[[epaxos.Replica], Awaitable[Any]]
-
 
 class Life(World):
     """The programs of one seed, and what their operator and their users know."""
@@ -40,7 +39,7 @@ class Life(World):
         self._named = {"machine_name": "lists"} if self.rng.random() < 0.3 else {}
         self.prefixes = self.rng.choice([[]] * 8 + [["a"], [""]])
         """The prefixes that each program passes to `local_reads` at its start."""
-        self.retains_log |= self.machine is None
+        self.retains_log, self.troubled_s = self.machine is None or self.rng.random() < 0.35, -math.inf
         self.release = Release(self.rng.choice([1, 1, 2]))
         """The newest release of the program."""
         self.permitted = 1
@@ -51,8 +50,8 @@ class Life(World):
         """The backups of the present history, oldest first, each with the items that it must have."""
         self.restored: list[int] = []
         """For each restore so far, the position of its backup in `saved`."""
-        self.slow: dict[tuple[Host, str], list[float]] = {}
-        """The durations of the next calls of a machine's method at a host."""
+        self.slow: dict[tuple[Host, str], float] = {}
+        """The duration of the next call of a machine's method at a host."""
 
     # ------------------------------------------------------------------------------------------------------- programs
 
@@ -91,7 +90,7 @@ class Life(World):
         if process.code:
             self.tell(f"{host} exits with {process.code}  {process.last_words}")
             is_outdated = release.machine_version < self.permitted and "machine_version" in process.last_words
-            demand(process.may_fail or is_outdated, f"a sound replica stops: {host}, with {process.last_words}")
+            demand(process.may_fail or is_outdated, f"a healthy replica stops: {host}, with {process.last_words}")
         self.permit()
 
     async def _use(self) -> None:
@@ -105,7 +104,7 @@ class Life(World):
                 await trio.sleep(self.noise.choice([0.02, 1, 4, 12]) * self.noise.random())
         await trio.sleep_forever()
 
-    async def at(self, host: Host, call: Call, within_s: float = SERVES_WITHIN_S) -> Any:
+    async def at(self, host: Host, call: Callable[[epaxos.Replica], Awaitable[Any]], within_s: float = 30) -> Any:
         """Let the program of a host make a call. Return its result, or the error of the library."""
         if host.replica is None or (replica := handle_of(host)) is None:
             return epaxos.Rejected("closed", "the block of the program has not begun")
@@ -155,8 +154,8 @@ class Life(World):
     # --------------------------------------------------------------------------------------------------------- faults
 
     def _work(self, host: Host, method: str) -> None:
-        if self.slow.get((host, method)) and host.is_running and not host.frozen_until_us:
-            self.freeze(host, self.slow[host, method].pop(), method)
+        if (host, method) in self.slow and host.is_running and not host.frozen_until_us:
+            self.freeze(host, self.slow.pop((host, method)), method)
 
     def freeze(self, host: Host, seconds: float, cause: str) -> None:
         """Stall the whole program of a host."""
@@ -174,7 +173,7 @@ class Life(World):
 
     async def stop(self, *hosts: Host) -> None:
         """As `World.stop`. The next run of a program is not slow."""
-        self.slow = {(host, method): times for (host, method), times in self.slow.items() if host not in hosts}
+        self.slow = {call: seconds for call, seconds in self.slow.items() if call[0] not in hosts}
         await super().stop(*hosts)
 
     def kill(self, host: Host) -> None:

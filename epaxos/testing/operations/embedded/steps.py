@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -34,9 +35,8 @@ def _some(life: Life, hosts: Sequence[Host], *counts: int) -> list[Host]:
 async def _start(life: Life, hosts: Sequence[Host], release: Release | None = None) -> None:
     """Start or restart these hosts one after the other."""
     for host in hosts:
-        was_running = host.is_running
         await life.stop(host)
-        await _pause(life) if was_running else None
+        await trio.sleep(life.rng.uniform(0, life.rng.choice([0, 1, 4, 4])) if host.replica else 0)
         host.release = release or host.release
         life.start(host)
         await _pause(life)
@@ -44,20 +44,21 @@ async def _start(life: Life, hosts: Sequence[Host], release: Release | None = No
 
 async def deploy(life: Life, *, is_format: bool = False) -> None:
     """Roll out a new `machine_version` or `snapshot_version`: wholly, in part, or in part and back."""
-    old, hosts = life.release, _some(life, life.cluster.hosts)
+    await add_a_read_replica(life) if life.rng.random() < 0.8 / len(life.voters) and not is_format else None
+    old, hosts, n = life.release, _some(life, life.cluster.hosts), len(life.voters)
     life.release = Release(old.machine_version + (not is_format), old.snapshot_version + is_format)
-    if life.rng.random() < 0.6:  # sites that are down come first, and read replicas last
+    if life.rng.random() < 0.8:  # sites that are down come first, and read replicas last
         hosts.sort(key=lambda host: (host.is_running, host in life.readers))
-    hosts = hosts[: life.rng.choice([1, max(1, len(hosts) - 1), len(hosts)])]
+    del hosts[life.rng.choice([1, max(1, n - 1)] * (1 + 3 * is_format) + [len(hosts)] + [n] * 4 * len(life.readers)) :]
     await _start(life, hosts, life.release)
-    if life.permitted <= old.machine_version and life.rng.random() < 0.25:
+    if life.permitted <= old.machine_version and life.rng.random() < 0.2:
         await _start(life, hosts, old)
 
 
 async def start_old_code(life: Life) -> None:
     """Start a host with the release before its own."""
-    host = life.victim(life.cluster.hosts)
-    await _start(life, [host], host.release._replace(machine_version=max(1, host.release.machine_version - 1)))
+    old = (host := life.victim(life.cluster.hosts)).release
+    await _start(life, [host], old._replace(machine_version=max(1, old.machine_version - 1)))
 
 
 async def forget_the_machine(life: Life) -> None:
@@ -90,7 +91,7 @@ async def restart(life: Life) -> None:
 
 async def checkpoint(life: Life) -> None:
     """Ask for fresh snapshots."""
-    for _ in range(life.rng.choice([1, 3])):
+    for _ in range(life.rng.choice([1, 3, 3])):
         host = life.rng.choice([host for host in life.voters if handle_of(host)] or life.voters)
         await life.at(host, lambda replica: replica.snapshot(fresh=True), 2)
 
@@ -103,31 +104,35 @@ async def fault(life: Life) -> None:
 
 
 async def outlast_a_hung_disk(life: Life) -> None:
-    """Let a disk hang, cut the leader off for a moment, and restart a third voter. All but the first must serve."""
+    """Let a disk hang, cut links of the leader for a while, and restart a voter. All but the hung one must serve."""
     await life.must_serve()
     if len(life.voters) >= 3 and (replica := handle_of(life.voters[-1])):
-        leader = (status := replica.status())["voters"][status["detail"].get("leader") or 0]
+        leader, _ = (status := replica.status())["voters"][status["detail"].get("leader") or 0]
         cut, hung, restarted, *others = sorted(_some(life, life.voters), key=lambda host: host.name != leader)
         faults.hang_disk(life, hung)
         await life.at(cut, life.write)
-        for other in hung, restarted, *others:
+        for other in hung, restarted, *others[1:]:  # the leader keeps one peer among five
             life.network.block(cut, other)
             life.trouble("no calls from the first", [cut, other], partial(life.network.heal, cut, other))
-        await trio.sleep(life.rng.choice([0.3, 0.6, 3]))
-        await life.stop(restarted)
+        await trio.sleep(2.2)  # the followers time out, and the leader has not resigned yet
+        life.kill(restarted)
+        await life.repair([cut, hung])
+        await trio.sleep(life.rng.choice([0, 0.3, 0.3, 3]))
         await life.must_serve(hung)
 
 
 async def stall(life: Life) -> None:
-    """Freeze programs, or let their next calls of `apply`, `save` or `load` take up to a minute."""
-    hosts = _some(life, life.cluster.hosts, 1, *[len(life.cluster.hosts)] * 2)
-    seconds = life.rng.choice([2, 5, 12, 60, 60] if len(hosts) > 1 else [1, 2, 5, 5, 20])  # idle peers cost CPU time
-    method = life.rng.choice(["apply", "apply", "apply", "save", "load", ""]) if life.machine else ""
-    life.slow |= {(host, method): [seconds] * life.rng.choice([1, 2]) for host in hosts}
-    for host in [host for host in hosts if host.is_running and not method]:
-        life.freeze(host, seconds, "its process is frozen")
-        await trio.sleep(0.05 * life.rng.random())
-    await life.must_serve() if life.rng.random() < 0.7 else None
+    """Freeze programs, or let their next call of `apply`, `save` or `load` take up to a minute."""
+    hosts = _some(life, life.cluster.hosts, 1, *[len(life.cluster.hosts)] * 3)
+    method = life.rng.choice(["apply", "apply", "save", "load", "", "", ""]) if life.machine else ""
+    # Long stalls are rare unless they stop all hosts at once, since the others' waiting costs CPU time.
+    seconds = life.rng.choice([2, 12, 60, 60] if len(hosts) > 1 and not method else [1, 2, 2, 5, 5, 5, 12, 12, 60])
+    life.slow |= {(host, method): seconds for host in hosts}
+    for _ in range(0 if method else life.rng.choice([1, 2, 2])):  # a second stall finds every ping under way
+        for host in [host for host in hosts if host.is_running]:
+            life.freeze(host, seconds, "its process is frozen")
+        await trio.sleep(seconds + 0.005 if len(hosts) > 1 else 0)
+    await life.must_serve(*_late(life)) if life.rng.random() < 0.7 else None
 
 
 async def _change(life: Life, voters: list[Host], method: str, argument: str) -> None:
@@ -155,7 +160,7 @@ async def _change(life: Life, voters: list[Host], method: str, argument: str) ->
     with accident(life) if life.rng.random() < 0.25 else nullcontext():
         is_made = await attempt(settles=False) is True
     if not is_made:
-        await life.until(attempt, f"a sound cluster does not make a change: {method}({argument!r})")
+        await life.until(attempt, f"a healthy cluster refuses a change: {method}({argument!r})")
     life.voters, life.cluster.hosts = voters, [*voters, *life.readers]
     await life.stop(*(host for host in before if host not in voters))
 
@@ -164,7 +169,7 @@ async def replace_a_disk(life: Life) -> None:
     """Replace a voter by a new host, or by its own host with an empty directory, which is started as always."""
     if len(life.voters) >= 3:
         await life.must_serve(*_late(life)[: (len(life.voters) - 3) // 2])  # a majority must outlive the disk
-        await checkpoint(life) if life.rng.random() < 0.6 else None
+        await checkpoint(life) if life.rng.random() < 0.8 else None
         new = life.set_up((old := life.victim(life.voters)).name, "--join")
         if life.rng.random() < 0.7:
             await life.stop(old)
@@ -188,6 +193,7 @@ async def resize(life: Life) -> None:
 async def add_a_read_replica(life: Life) -> None:
     """Start a read replica, unless there is one."""
     await _start(life, [] if life.readers else [life.set_up("", "--read-replica")])
+    await trio.sleep(1.5)  # it has caught up by then
 
 
 async def back_up(life: Life) -> None:
@@ -199,7 +205,7 @@ async def back_up(life: Life) -> None:
         return isinstance(found, dict) or found
 
     if await attempt() is not True:
-        await life.until(attempt, "a sound cluster gives no backup")
+        await life.until(attempt, "a healthy cluster gives no backup")
     life.saved.append((path, due))
 
 
@@ -214,11 +220,12 @@ async def restore(life: Life) -> None:
     if is_recovery:
         life.saved.append((str(life.new_path("recovered")), journal.known))
         report = epaxos.recover([host.data for host in left], life.saved[-1][0])
-        demand(report["complete"], "recover calls a quorum of sound directories incomplete")
+        demand(report["complete"], "recover calls a quorum of intact directories incomplete")
     else:
         del life.saved[life.rng.randrange(len(life.saved)) + 1 :]
     life.restored.append(len(life.saved) - 1)
-    (path, due), first, life.protocol = life.saved[-1], life.rng.choice(life.voters), life.rng.choice(drawn())
+    (path, due), life.protocol = life.saved[-1], life.rng.choice(drawn())
+    first = max(_some(life, life.voters, 1, len(life.voters), len(life.voters)), key=lambda host: host.release)
     journal.known, journal.losable = dict(due), journal.losable | set(journal.sent).difference(due)
     for host in life.cluster.hosts:
         life.wipe(host)
@@ -228,7 +235,8 @@ async def restore(life: Life) -> None:
     for host in life.cluster.hosts:
         host.file.write_text(life.config([*life.voters, host], life.cluster.id))
         host.flags, host.started_version = ("--read-replica",) * (host in life.readers), 0
-    await _start(life, _some(life, life.cluster.hosts))
+    await _start(life, [life.rng.choice([*[first] * 9, *life.cluster.hosts])])
+    await trio.sleep(life.rng.choice([0, 1.5, 1.5, 1.5]))
     await life.must_serve()
 
 
@@ -244,26 +252,27 @@ STEPS: Final[dict[str, tuple[int, Callable[[Life], Awaitable[None]]]]] = {
     "back up": (1, back_up),
     "restore": (3, restore),
     "deploy": (7, deploy),
-    "deploy a format": (3, partial(deploy, is_format=True)),
+    "deploy a format": (4, partial(deploy, is_format=True)),
     "start old code": (1, start_old_code),
     "forget the machine": (2, forget_the_machine),
 }
 """The weight and the function of each kind of step."""
-_NEED_A_MACHINE: Final = ("deploy", "deploy a format", "start old code", "forget the machine")
+_OF_MACHINES: Final = ("deploy", "deploy a format", "start old code", "forget the machine")
 CHAINS: Final = {
-    "deploy": ("restore", "restart", "resize", "replace a disk"),
-    "deploy a format": ("replace a disk", "replace a disk", "restore"),
+    "5 voters": ("outlast a hung disk",),
+    "deploy": ("restore", "restore", "restart", "resize", "replace a disk"),
+    "deploy a format": ("replace a disk", "replace a disk", "replace a disk", "restore"),
     "stall": ("restart", "fault"),
     "back up": ("restore",),
     "restore": ("restore", "back up"),
 }
-"""What tends to follow a step."""
+"""What tends to follow a step, or the start of a cluster."""
 
 
 async def play(life: Life, steps: list[str]) -> None:
     """Play one seed, and add the kinds of its steps to `steps`."""
-    rng, kind = life.rng, ""
-    life.voters = [life.set_up() for _ in range(rng.choice([1, 2, *[3] * 12, 4, 5]))]
+    rng = random.Random(life.rng.random())  # apart from the steps' own draws, so that timing does not change the kinds
+    life.voters = [life.set_up() for _ in range(rng.choice([1, 2, *[3] * 11, 4, 5, 5]))]
     what = life.machine.__name__ if life.machine else "a plain log"
     life.tell(f"-- embed {what} at {len(life.voters)} voters with {life.protocol}, local reads: {life.prefixes}")
     for host in life.voters:
@@ -273,12 +282,12 @@ async def play(life: Life, steps: list[str]) -> None:
         for consumer in consumers:
             nursery.start_soon(consumer.run)
         await _start(life, _some(life, life.voters, len(life.voters), len(life.voters) // 2 + 1))
-        await add_a_read_replica(life) if rng.random() < 0.25 else None
+        await add_a_read_replica(life) if rng.random() < 0.15 else None
         await life.must_serve(*_late(life)) if rng.random() < 0.8 else None
-        kinds = [each for each in STEPS if life.machine or each not in _NEED_A_MACHINE]
+        kind, kinds = f"{len(life.voters)} voters", [each for each in STEPS if life.machine or each not in _OF_MACHINES]
         for _ in range(rng.randint(2, 5)):
             usual = rng.choices(kinds, [STEPS[each][0] for each in kinds])[0]
-            steps.append(kind := rng.choice(CHAINS[kind]) if kind in CHAINS and rng.random() < 0.5 else usual)
+            steps.append(kind := rng.choice(CHAINS[kind]) if kind in CHAINS and rng.random() < 0.6 else usual)
             life.tell(f"-- {kind}")
             await STEPS[kind][1](life)
         life.tell("-- the end")
@@ -299,13 +308,12 @@ async def _finish(life: Life, consumers: Sequence[Consumer]) -> None:
 
     async def has_all(replica: epaxos.Replica) -> Any:
         for key in KEYS:
-            listing: Listing = await life.listing(replica, key, stale=True)
+            listing = await life.listing(replica, key, stale=True)
             if len(listing) < len(due := life.journal.due(key)):
                 return f"it has {len(listing)} of {len(due)} items"
             life.journal.check(listing, due, replica.name)
             demand(lists.setdefault(key, listing)[: len(listing)] == listing[: len(lists[key])], "replicas differ")
-        is_current = not life.machine or replica.version_in_force == life.release.machine_version
-        return is_current or f"version {replica.version_in_force} is in force"
+        return not life.machine or replica.version_in_force == life.release.machine_version or "it has not switched"
 
     lists: dict[str, Listing] = {}
     for host in life.cluster.hosts:
