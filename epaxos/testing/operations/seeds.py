@@ -136,7 +136,7 @@ def run_seed(program: Program, seed: int, *, load: str | None = None, trace: boo
 
 
 def _run(program: Program, result: Result, load: str, trace: bool) -> str:
-    """Add the steps and the story of one load to the result. Return the broken promise, or an empty text."""
+    """Add the steps and the trace of one load to the result. Return the broken promise, or an empty text."""
     # Trio shuffles the tasks of one moment with a generator of its own, and has no public way to seed it.
     with (
         patch.multiple("trio._core._run", _r=random.Random(result.seed), _ALLOW_DETERMINISTIC_SCHEDULING=True),
