@@ -95,7 +95,8 @@ class Pages(NamedTuple):
         return self.end - self.marks[-1].commands + commands
 
     def _head(self, part: int) -> Mark:
-        return Mark(*_HEAD.unpack_from(self.part(part))[:3], part)
+        checkpoint, commands, size_bytes, _, _ = _HEAD.unpack_from(self.part(part))
+        return Mark(checkpoint, commands, size_bytes, part)
 
     def _last_part(self, commands: int) -> int:
         """Return the last part of the page that has the command after this many."""
