@@ -10,7 +10,7 @@ another disk, because the learner gets a new member id, and votes only in a new 
 
 from __future__ import annotations
 
-from contextlib import suppress
+import re
 from typing import Final
 
 import trio
@@ -20,19 +20,27 @@ from epaxos.errors import EpaxosError
 from epaxos.membership.changes import Changes, Job
 from epaxos.membership.plan import Plan
 from epaxos.membership.role import Membership
+from epaxos.observe.log import Log
 
 LOOK_S: Final = 1.0
 """The interval at which the voter of lane 0 looks for latecomers. Later lanes look less often, so they seldom race."""
 
 
-async def promote_latecomers(membership: Membership, changes: Changes) -> None:
-    """Promote each latecomer that has caught up. Return when all voters have been met, since that stays so."""
-    roster = membership.roster
+async def promote_latecomers(membership: Membership, changes: Changes, log: Log) -> None:
+    """Promote each latecomer that has caught up. Return when all voters have been met, since that stays so.
+
+    No operator waits for these changes, so each cause that holds one back is logged, once whatever its figures.
+    """
+    roster, logged = membership.roster, set[str]()
     while roster.newest is None or not all(each.disk for each in roster.others()):
         await trio.sleep(LOOK_S * (1 + (membership.engine.lane or 0)))
         for learner in roster.learners():
             plan = Plan(add=(learner.name,), remove=(learner.name,))
-            with suppress(EpaxosError):  # the next round tries again
+            try:
                 for dry_run in (True, False):  # a change that waits would keep an operator's change out
                     if membership.is_voter and membership.is_latecomer(learner):
                         await changes.carry_out(Job(plan, WAIT_S, dry_run=dry_run))
+            except EpaxosError as error:  # the next round tries again
+                if membership.is_latecomer(learner) and (cause := re.sub(r"\b\d+", "", str(error))) not in logged:
+                    logged.add(cause)
+                    log.event("change_postponed", f"{learner.name} is not promoted yet: {error}")

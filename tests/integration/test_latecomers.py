@@ -53,3 +53,19 @@ async def test_new_disk_of_a_voter_that_was_met_waits_for_the_operator(autojump_
         await wipe(cluster, "IR")
         await trio.sleep(20)
         assert named(cluster, "CA", "learner") == "IR" and "IR" not in cluster.replicas
+
+
+async def test_voters_log_why_a_latecomer_waits_and_the_remedy_works(autojump_clock, cluster_text):
+    async with open_cluster(small(cluster_text(3)), History) as cluster:
+        await start_early(cluster, "CA", "VA")
+        await cluster.stop("CA")
+        cluster._make = type("NewFormat", (History,), {"snapshot_version": 1})
+        await cluster.start("CA")
+        for _ in range(3):
+            await cluster.replicas["CA"].snapshot(fresh=True)
+        cluster.launch("IR")
+        await until(lambda: "source='CA'" in str(cluster.events("CA", "change_postponed")))
+        await cluster.stop("IR")
+        cluster.launch("IR", source="CA")
+        await until(lambda: "IR" in cluster.replicas)
+        assert await put(cluster, "IR") == 2

@@ -222,14 +222,16 @@ class World:
         """Start the replica of a host, and a client of it."""
         words = ["replica", host.name, "--config", str(host.file), "--data", str(host.data), *host.flags, *flags]
         self.tell(f"$ epaxos {' '.join(words)} &")
-        host.replica = Process(host, partial(self._trace_event, host) if self._trace else None)
+        host.replica = Process(host, partial(self.on_event, host))
         self.nursery.start_soon(self._supervise, host.replica, words, cluster or self.cluster)
         return host.replica
 
-    def _trace_event(self, host: Host, line: str) -> None:
-        with suppress(ValueError):
-            event = json.loads(line)
-            self.tell(f"        {host}: {event['event']} {event.get('text', '')}")
+    def on_event(self, host: Host, line: str) -> None:
+        """Take a line of a replica's event log."""
+        if self._trace:
+            with suppress(ValueError):
+                event = json.loads(line)
+                self.tell(f"        {host}: {event['event']} {event.get('text', '')}")
 
     async def _supervise(self, process: Process, words: Sequence[str], cluster: Cluster) -> None:
         host = process.host

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -52,6 +53,8 @@ class Life(World):
         """For each restore so far, the position of its backup in `saved`."""
         self.slow: dict[tuple[Host, str], float] = {}
         """The duration of the next call of a machine's method at a host."""
+        self._sources: dict[str, str] = {}
+        """The source that a voter's log advises for each late site."""
 
     # ------------------------------------------------------------------------------------------------------- programs
 
@@ -92,6 +95,12 @@ class Life(World):
             is_outdated = release.machine_version < self.permitted and "machine_version" in process.last_words
             demand(process.may_fail or is_outdated, f"a healthy replica stops: {host}, with {process.last_words}")
         self.permit()
+
+    def on_event(self, host: Host, line: str) -> None:
+        """As `World.on_event`. The operator reads the warnings."""
+        super().on_event(host, line)
+        if "change_postponed" in line and (advice := re.search(r"Restart (\w+) with .*--from (\w+)", line)):
+            self._sources[advice[1]] = advice[2]
 
     async def _use(self) -> None:
         """The block of a program. At a voter it makes its first call at once."""
@@ -193,6 +202,11 @@ class Life(World):
         if troubles := [each for each in self.troubles if each.hosts[0] not in spared]:
             self.troubled_s = max(self.troubled_s, trio.current_time())
             self.heal(troubles)
+        for host in [host for host in self.voters if host.name in self._sources and host not in spared]:
+            source = self._sources.pop(host.name)
+            if not handle_of(host) and "--from" not in host.flags:
+                host.flags = (*host.flags, "--from", source)
+                await self.stop(host)
         for host in [host for host in self.cluster.hosts if not host.is_running and host not in spared]:
             await self.stop(host)  # a process that was killed may still hold the directory
             host.release = self.release if host.release.machine_version < self.permitted else host.release
