@@ -175,16 +175,17 @@ async def test_initial_members_refuse_another_machine(autojump_clock, cluster_te
             await put(cluster, "IR")
 
 
-async def test_read_replica_without_the_machine_follows_the_log_and_is_healthy(autojump_clock, cluster_text):
+async def test_read_replica_without_the_machine_is_healthy_until_it_cannot_compact(autojump_clock, cluster_text):
     async with running(small(cluster_text(1))) as cluster:
         cluster.add("SG")
         await start_late(cluster, PlainLog, "SG", read_replica=True)
         entries = cluster.replicas["SG"].log()
         await put(cluster, "CA")
         assert (await anext(entries)).payload == b"x"
+        status = cluster.replicas["SG"].status
+        assert cluster.events("SG", "machine_missing") and Health.at(status()).health == "healthy"
         await cluster.replicas["CA"].snapshot(fresh=True)
-        await trio.sleep(3)
-        assert cluster.events("SG", "machine_missing") and Health.of(statuses(cluster)).health == "healthy"
+        await until(lambda: "so its log grows" in Health.at(status()).faults.get("SG", ""))
         await restart(cluster, Second, "CA")
         await until(lambda: cluster.replicas["SG"].version_in_force == 2)
 
