@@ -80,9 +80,9 @@ class Gap:
     catch_up_us: int | None
     """The same from the replica's first link on, while it catches up. None if it had no link within the phase."""
     wait_before_us: int | None
-    """The longest latency of the commands due before the first kill."""
+    """The longest latency of the commands that were answered before the first kill."""
     wait_us: int | None
-    """The longest latency of the commands due during the outage, or None if none was answered."""
+    """The longest latency of the commands in flight during the outage, or None if none was answered."""
     unanswered: int
     """The number of commands due during the outage that were refused or have an unknown outcome."""
 
@@ -114,7 +114,8 @@ def gaps(
             continue
         these = answers.get((site, kind), ())
         at_us = sorted(each.at_us for each in these)
-        waited = _took(these, outage.killed_us, outage.restarted_us)
+        before = [each for each in these if each.due_us >= 0 and each.at_us < quiet_us]
+        during = [each for each in these if each.at_us >= outage.killed_us and each.due_us < outage.restarted_us]
         due_us = sorted(due.get((site, kind), ()))
         planned = sum(outage.killed_us <= each < outage.restarted_us for each in due_us)
         found.append(
@@ -127,16 +128,12 @@ def gaps(
                 down_us=longest_gap_us(at_us, outage.killed_us, outage.restarted_us),
                 back_us=longest_gap_us(at_us, outage.restarted_us, outage.until_us),
                 catch_up_us=longest_gap_us(at_us, linked_us, outage.until_us) if linked_us < outage.until_us else None,
-                wait_before_us=max(_took(these, 0, quiet_us), default=None),
-                wait_us=max(waited, default=None),
-                unanswered=planned - len(waited),
+                wait_before_us=max((each.took_us for each in before), default=None),
+                wait_us=max((each.took_us for each in during), default=None),
+                unanswered=planned - sum(each.due_us >= outage.killed_us for each in during),
             )
         )
     return found
-
-
-def _took(answers: Iterable[Answer], from_us: int, until_us: int) -> list[int]:
-    return [each.took_us for each in answers if from_us <= each.due_us < until_us]
 
 
 def longest_gap_us(ascending_us: Iterable[int], from_us: int, until_us: int) -> int:

@@ -167,7 +167,7 @@ def _gaps_table(timelines: Sequence[dict[str, Any]]) -> str:
         '<p class="dim">Milliseconds, on keys that are not shared. A gap is the longest time without an answer:'
         " before the first death, while the replica was dead, and from its restart on. RTT: the computed round trip to"
         " the nearest majority of live replicas, which every decision needs. Wait: the longest latency of the commands"
-        " due then. Shared: the same on the key that all sites write. Lost: commands that were refused or never"
+        " open then. Shared: the same on the key that all sites write. Lost: commands that were refused or never"
         " answered.</p>"
     )
 

@@ -167,7 +167,8 @@ def test_the_printed_command_measures_the_best_row_of_each_protocol_with_its_lea
             wanted_us = leased[f"mean_{kind[:-1]}_us"]
             assert found["computed"] == pytest.approx(wanted_us)
             if kind == "reads" and cell["leader"] and cell["holders"] and cell["leader"] not in cell["holders"]:
-                assert found["mean"] >= 0.95 * wanted_us  # they queue after leased writes, which the plan says it omits
+                # These reads queue after leased writes, which the plan says it omits. They wait for one write at most.
+                assert 0.95 * wanted_us <= found["mean"] <= 1.05 * leased["mean_write_us"]
             else:
                 assert found["mean"] == pytest.approx(wanted_us, rel=0.05, abs=2_000 * (kind == "reads"))
 
@@ -209,6 +210,13 @@ def test_compare_measures_only_once_a_cluster_on_long_links_serves(protocol, wor
     (cell,) = compare(f"--protocols {protocol} --leaders VA --seconds 20 --rate 0.1 {words}")["cells"]
     assert not cell["was_deposed"] and not any(each["failed"] for each in cell["sites"].values())
     assert cell["pooled_cdf_us"][-1] < 7_000_000  # two round trips, and none for an election
+
+
+def test_compare_measures_local_reads_on_long_links_only_once_the_leases_are_held(tmp_path):
+    (path := tmp_path / "far.csv").write_text("CA,VA,2000\nCA,IR,3000\nVA,IR,2500\n")
+    result = compare(f"--matrix {path} --local-reads --reads 50 --rate 0.5 --seconds 4")
+    assert [cell["local_share"] for cell in result["cells"]] == [1, 1]
+    assert "bound" not in Findings(result).costs().head, "it is computed without leases"
 
 
 def test_the_conditions_of_links_hold_for_distant_clients_too():

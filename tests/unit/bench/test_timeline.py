@@ -62,7 +62,8 @@ def test_what_each_surviving_site_noticed() -> None:
     other, shared = found["CA", OTHER], found["CA", SHARED]
     assert (other.before_us, other.down_us, other.back_us, other.wait_us, other.unanswered) == (100, 100, 100, 50, 1)
     assert other.is_within_rtt(DEAD) and other.spacing_us == 100
-    assert (shared.down_us, shared.back_us, shared.wait_before_us, shared.wait_us) == (600, 1_600, 500, None)
+    assert (shared.down_us, shared.back_us, shared.wait_before_us, shared.wait_us) == (600, 1_600, None, 500)
+    assert other.wait_before_us == 50 and not shared.unanswered
     assert found["JP", OTHER].down_us == 1_000 and found["JP", OTHER].wait_us is None
 
 
@@ -116,6 +117,14 @@ def test_failover_does_not_judge_a_death_that_was_due_while_the_first_victim_was
     run = SimpleNamespace(protocol="epaxos", seed=1, outages=outages, gaps=found)
     result = FailoverResult(matrix="m", backend="virtual", load={}, sites=MATRIX.sites, bucket_us=1, timelines=[run])
     assert result.kept_answering(DEAD) is answer
+
+
+def test_failover_gives_no_verdict_on_a_silent_phase_that_is_shorter_than_a_round_trip() -> None:
+    outage = Outage(site="OR", killed_us=50_000, restarted_us=100_000, serving_us=100_000, until_us=150_000)
+    found = gaps(MATRIX, outage, {}, {}, quiet_us=50_000)
+    run = SimpleNamespace(protocol="epaxos", seed=1, outages=[outage], gaps=[found])
+    result = FailoverResult(matrix="m", backend="virtual", load={}, sites=MATRIX.sites, bucket_us=1, timelines=[run])
+    assert result.kept_answering(DEAD) is result.kept_answering(BACK) is None
 
 
 def test_buckets_count_replies_when_they_come_and_waits_when_they_are_due() -> None:
