@@ -22,7 +22,7 @@ CHECKPOINTS = "replica.status()['checkpoints']"
 def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind, tmp_path, cluster_text):
     if not LAST.in_history:
         pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
-    released, answers = LAST.unpack(tmp_path / "released"), {}
+    released, answers = LAST.source, {}
     (tmp_path / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)) + "[limits]\ncheckpoint_bytes = 65536")
 
     def serve_and_compare():
@@ -62,7 +62,7 @@ def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind
 def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(tmp_path, cluster_text):
     if not LAST.in_history:
         pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
-    released, count = LAST.unpack(tmp_path / "released"), 0
+    released, count = LAST.source, 0
     (tmp_path / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)) + "[limits]\ncheckpoint_bytes = 65536")
 
     def append(replica):
@@ -118,7 +118,7 @@ def test_follow_false_ends_at_a_read_replica_of_a_released_voter(tmp_path, clust
         pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
     (tmp_path / "cluster.toml").write_text(cluster_text(2, ports=free_ports(4)) + "read_replica = true\n")
     with ExitStack() as stack:
-        voter = Replica(stack, tmp_path, "CA", LAST.unpack(tmp_path / "released"), "log_replica")
+        voter = Replica(stack, tmp_path, "CA", LAST.source, "log_replica")
         follower = Replica(stack, tmp_path, "VA", ROOT, "log_replica")
         follower.until(f"replica.cluster_version == {LAST.schema}")
         for count, key in enumerate(2 * (b"k", None), 1):

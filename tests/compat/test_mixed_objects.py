@@ -31,7 +31,7 @@ def call_and_compare(replicas, prefix):
 def test_a_mixed_cluster_does_not_diverge(tmp_path, cluster_text):
     if not (old := release("0.2.0")).in_history:
         pytest.skip("the history here does not reach back to 0.2.0: `git fetch --unshallow` gets it")
-    source = old.unpack(tmp_path / "released")
+    source = old.source
     (tmp_path / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)) + LIMITS)
     with ExitStack() as stack:
         replicas = {name: Replica(stack, tmp_path, name, source) for name in NAMES}

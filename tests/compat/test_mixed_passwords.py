@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(not OLD.in_history, reason="the repository does 
 @pytest.mark.e2e
 @pytest.mark.trio
 async def test_a_mixed_cluster_reports_only_a_true_difference_of_passwords(tmp_path: Path) -> None:
-    old = "env", f"PYTHONPATH={OLD.unpack(tmp_path / 'released')}", sys.executable, "-P", "-m", "epaxos"
+    old = "env", f"PYTHONPATH={OLD.source}", sys.executable, "-P", "-m", "epaxos"
     spec = ClusterSpec(names=("CA", "VA", "IR"), directory=tmp_path, program=old, tls="peers")
     async with local_cluster(spec) as cluster:
         await cluster.wait_ready(within_s=WITHIN_S)

@@ -45,7 +45,7 @@ class Upgrade(ExitStack):
     def begin(self, version, folder, cluster_text):
         if not (old := release(version)).in_history:
             pytest.skip(f"the history here does not reach back to {version}: `git fetch --unshallow` gets it")
-        self.folder, released = folder, old.unpack(folder / "released")
+        self.folder, released = folder, old.source
         text = cluster_text(3, ports=free_ports(6)) + "[limits]\ncheckpoint_bytes = 65536"
         (folder / "cluster.toml").write_text(text)
         self.replicas = {name: Replica(self, folder, name, released, "sql_process") for name in NAMES}

@@ -23,7 +23,7 @@ def test_both_releases_give_the_same_calls_the_same_snapshot(tmp_path: Path) -> 
         call, keys = schema_of(objects.Shop).methods[name].encode(args, options, is_legacy=True)
         commands.append(command_of([call], Header(1, bytes(16), keys, is_legacy=True)))
     (tmp_path / "commands").write_text(json.dumps([each.hex() for each in commands]))
-    done = run_released(old.unpack(tmp_path / "released"), "apply_calls", tmp_path / "commands")
+    done = run_released(old.source, "apply_calls", tmp_path / "commands")
     theirs, snapshot = ([bytes.fromhex(each) for each in found] for found in json.loads(done.stdout))
     for command in commands + theirs:
         machine.apply(command)

@@ -41,7 +41,7 @@ def test_replies_states_and_steps_are_those_of_the_release(tmp_path: Path, old: 
         *(wild_program(Random(seed).randrange) for seed in range(500)),
     ]
     (tmp_path / "scripts.json").write_text(json.dumps(sources))
-    released = run_released(old.unpack(tmp_path / "release"), "run_scripts", tmp_path / "scripts.json", str(old.schema))
+    released = run_released(old.source, "run_scripts", tmp_path / "scripts.json", str(old.schema))
     assert released.returncode == 0
     lines = released.stdout.decode().splitlines()
     for source, then, now in zip(sources, lines, outcomes(sources, old.schema), strict=True):
@@ -53,7 +53,7 @@ def test_replies_states_and_steps_are_those_of_the_release(tmp_path: Path, old: 
 async def test_a_mixed_cluster_keeps_the_fixed_limit_until_the_upgrade_is_finished(tmp_path: Path) -> None:
     source = "local n = redis.call('incr', KEYS[1]) for _ = 1, ARGV[1] do end return n"
     most = 1_499_953  # the rounds that fit 3,000,000 steps
-    old = "env", f"PYTHONPATH={FIXED_LIMIT.unpack(tmp_path / 'released')}", sys.executable, "-P", "-m", "epaxos"
+    old = "env", f"PYTHONPATH={FIXED_LIMIT.source}", sys.executable, "-P", "-m", "epaxos"
     limits = {"request_timeout_ms": int(WITHIN_S * 1_000)}
     async with local_cluster(ClusterSpec(names=NAMES, directory=tmp_path, program=old, limits=limits)) as cluster:
 

@@ -52,14 +52,13 @@ def release(request: pytest.FixtureRequest) -> Release:
 
 
 @pytest.fixture
-def released(release: Release, tmp_path: Path) -> tuple[str, ...]:
+def released(release: Release) -> tuple[str, ...]:
     """The command line `epaxos` of a release."""
     if not release.in_history:
         pytest.skip(f"the history here does not reach back to {release.version}: `git fetch --unshallow` gets it")
     if release.version == "0.1.0" and not hasattr(os, "pidfd_open"):
         pytest.skip("replicas of 0.1.0 cannot end with their parent where Python has no pidfd_open")
-    source = release.unpack(tmp_path / "released")
-    return ("env", f"PYTHONPATH={source}", sys.executable, "-P", "-m", "epaxos")
+    return ("env", f"PYTHONPATH={release.source}", sys.executable, "-P", "-m", "epaxos")
 
 
 def serves(_: str, status: dict[str, Any]) -> bool:
