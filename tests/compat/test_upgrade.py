@@ -249,7 +249,7 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
     with trio.fail_after(2 * WITHIN_S):
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=WITHIN_S)
-            crowd = Crowd(cluster)
+            crowd = Crowd(cluster, pause_s=0.1)  # most of the time goes into starting processes
 
             async def restart(name: str, program: Sequence[str]) -> None:
                 await cluster.stop(name)

@@ -15,7 +15,9 @@ from epaxos.testing.history import History, Load
 class Crowd:
     """Clients at every replica that share keys, until they are told to stop."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, pause_s: float = 0) -> None:
+        """Each client pauses this long between its commands. Without a pause the clients saturate the processors."""
+        self._pause_s = pause_s
         self.history = History()
         self.load = Load(Random(11), readers=len(cluster.spec.names))
         self._names = cluster.spec.names
@@ -29,6 +31,7 @@ class Crowd:
                 await self.history.call(f"client at {near}", self.load.next(), kv.execute)
                 async with self._done:
                     self._done.notify_all()
+                await trio.sleep(self._pause_s)
 
     async def answered(self, count: int) -> None:
         """Return when so many more commands were answered."""

@@ -60,7 +60,7 @@ def test_the_printed_command_measures_what_the_plan_computes(seed, tmp_path):
     path.write_text("\n".join(f"{a},{b},{ms:.1f}" for a, b, ms in links))
     clients = ",".join(f"{site}={rng.randint(1, 9)}" for site in rng.sample(list(at), rng.randint(4, len(at))))
     size = 3 if seed == 0 else rng.choice([size for size in (3, 4, 5, 7) if size <= len(at)])
-    shorter = ["--seconds", "4", "--reads", "50"] * (seed == 0)
+    shorter = ["--seconds", "4"] * (seed != 1) + ["--reads", "50"] * (seed == 0)  # seed 1 runs it as it is printed
     choices, cells = measure([str(path), "--clients", clients, "--replicas", str(size)], *shorter)
     assert [cell["protocol"] for cell in cells] == ["epaxos", "raft"]
     for cell in cells:
