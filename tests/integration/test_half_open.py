@@ -159,7 +159,7 @@ def is_half_open(ends):
     return any(end.is_lost for end in ends)
 
 
-@pytest.mark.parametrize("times", [1, pytest.param(4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("times", [1, pytest.param(4, marks=pytest.mark.long)])
 async def test_at_rest_both_ends_of_a_link_agree(autojump_clock, make_config, tmp_path, chance, times, monkeypatch):
     if times == 1:
         monkeypatch.setattr(connections, "SILENCE_US", 3_000_000)  # waiting for it would take most of the time
