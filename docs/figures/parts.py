@@ -29,7 +29,7 @@ PARTS: Final = {
         "compare --leaders best --conflicts 2 --rates 2,10,40,100,400,1000 --seconds 4 --seeds 3 --etcd",
         "--rates 2,40 --clients 1 --seconds 1",
     ),
-    "failover": Part(True, "failover --rate 40 --seconds 4 --seeds 3 --tuned", "--rate 5 --seeds 1"),
+    "failover": Part(True, "failover --rate 40 --seconds 8 --seeds 3 --tuned", "--rate 5 --seeds 1"),
     "peers": Part(
         True,
         "peers --systems epaxos,raft,etcd --replicas 3 --runs 5"
