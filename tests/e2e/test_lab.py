@@ -21,7 +21,8 @@ import trio
 from click.testing import CliRunner
 
 from epaxos.bench.experiments.compare import CompareOptions, run_compare
-from epaxos.bench.harness import places
+from epaxos.bench.experiments.failover import FailoverOptions, run_failover
+from epaxos.bench.harness import outage, places
 from epaxos.bench.harness.cell import CellError, run_cell
 from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.load.workload import CellLoad
@@ -397,3 +398,14 @@ def test_both_ends_of_a_connection_get_the_congestion_control_of_the_lab(lab: La
         with listener.accept()[0] as called:
             for end in (caller, called):
                 assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"reno"
+
+
+def test_failover_runs_under_cubic_whatever_the_host_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def show_routes(spec, *_):
+        command = ["ip", "-n", spec.lab.state.namespace("CA"), "route"]
+        raise CellError((await trio.run_process(command, capture_stdout=True)).stdout.decode())
+
+    monkeypatch.setattr(places, "NAME", NAME)
+    monkeypatch.setattr(outage, "run", show_routes)
+    with pytest.raises(CellError, match="congctl cubic"):
+        run_failover(FailoverOptions(sites=("CA", "VA", "IR"), rate_per_s=1))
