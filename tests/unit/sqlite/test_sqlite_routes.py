@@ -45,6 +45,7 @@ STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near|ha
 program use the inner tables of FTS."""
 WITH_KEYS_ON = re.compile(r"FOREIGN KEY|foreign key mismatch|no such table")
 """A rebuild of plain SQLite has its foreign keys off, and meets none of these."""
+PLANS = [f"EXPLAIN QUERY PLAN SELECT 1 FROM {x} x JOIN {y} y ON x.c = y.b" for x, y in ("tu", "uv", "vt")]
 
 
 @contextmanager
@@ -145,11 +146,11 @@ class World(ExitStack):
     def command(self, call, kind=CHECKED_WRITE):
         return command(call_of([(sql, {"x": len(sql) % 5}) for sql in call]), kind, seed=self.rng.randbytes(16))
 
-    def plainly(self, call, *, keeps):
+    def plainly(self, call, *, keeps, has_keys=False):
         """Return the `outcome` at plain SQLite. It drops a table by its own recipe: keys off, and then a check."""
         db, found = self.plain, []
         drops = any(sql.startswith("DROP TABLE") for sql in call)
-        db.executescript(f"PRAGMA foreign_keys = {int(not drops)}; PRAGMA writable_schema = RESET; BEGIN")
+        db.executescript(f"PRAGMA foreign_keys = {int(has_keys or not drops)}; PRAGMA writable_schema = RESET; BEGIN")
         try:
             for sql in call:
                 word = sql.split()[0].lower()
@@ -179,15 +180,20 @@ class World(ExitStack):
             assert self.plainly(call, keeps=False)[0] in ("SQLITE_CORRUPT", "SQLITE_CORRUPT_INDEX"), call
         elif "own" in call[0].split():  # of time, chance and `sqlite_master`, which only replicas have alike
             assert not is_refused or "no such" in found[1], (call, found)
-        elif not (is_refused and (STRICTER.search(found[1]) or (drops and self._is_due_to_keys(found[1])))):
+        elif not (is_refused and (STRICTER.search(found[1]) or (drops and self._is_due_to_keys(call, found)))):
             assert found == self.plainly(call, keeps=True), call
 
-    def _is_due_to_keys(self, why):
-        """With keys on, DROP TABLE also compiles the triggers of their actions, and one may name a missing column."""
-        if lack := re.fullmatch(r"no such column: (\w+)", why):
-            triggers = self.plain.execute("SELECT sql FROM sqlite_master WHERE type = 'trigger'").fetchall()
-            return any(re.search(rf"\b{lack[1]}\b", sql) for (sql,) in triggers)
-        return bool(WITH_KEYS_ON.search(why))
+    def _is_due_to_keys(self, call, refusal):
+        """With keys on, DROP TABLE also compiles the triggers of their actions, and one of those may be invalid."""
+        name, why = refusal
+        if WITH_KEYS_ON.search(why):
+            return True
+        return name == "SQLITE_ERROR" and refusal == self.plainly(call, keeps=False, has_keys=True)
+
+    def compare_plans(self, machine, after):
+        """A machine plans as SQLite does after a start. Other estimates would show in few results."""
+        for sql in PLANS:
+            assert outcome(machine, command(call_of([sql]), QUERY)) == self.plainly([sql], keeps=False), (sql, after)
 
     def compare(self, machine):
         """Compare the file of a machine with plain SQLite."""
@@ -235,8 +241,10 @@ def by_four_routes(seed, folder):
             first, *others = [outcome(machine, data) for machine in at.values()]
             assert others == [first] * 3, call
             world.judge(call, first)
-            if isinstance(first, list) and any(sql.split()[0].lower() in DEFINING for sql in call):
-                check_snapshot(at["log"])
+            if any(sql.split()[0].lower() in DEFINING for sql in call):
+                world.compare_plans(at["snapshot"], call)
+                if isinstance(first, list):
+                    check_snapshot(at["log"])
         move(world, at)
         world.compare(at["log"])
         return world.counts

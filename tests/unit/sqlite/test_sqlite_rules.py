@@ -10,7 +10,7 @@ import cbor2
 import pytest
 
 import epaxos
-from epaxos.sqlite.commands import DRY_RUN, QUERY, call_of, parse, run_call_of
+from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, QUERY, call_of, parse, run_call_of
 from epaxos.sqlite.file import choose_temporary_folder
 from epaxos.sqlite.rules import with_stable_default
 from epaxos.sqlite.statements import Interrupted
@@ -254,6 +254,23 @@ def test_an_index_that_is_not_made_changes_no_plan(machine, tmp_path, explain, k
     as_after_a_restart = write(machine, join)
     with suppress(epaxos.Refused):
         machine.apply(command(call_of([f"{explain} CREATE UNIQUE INDEX k ON t (b)"]), kind))
+    assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
+
+
+@pytest.mark.parametrize("kind", [DRY_RUN, CHECKED_WRITE])
+@pytest.mark.parametrize("change", ["RENAME TO v", "RENAME a TO c", "DROP a"])
+def test_a_table_that_is_not_altered_changes_no_plan(machine, tmp_path, change, kind):
+    with closing(sqlite3.connect(tmp_path / "old")) as old:
+        old.executescript(
+            "CREATE TABLE t (a, b); WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 20) "
+            "INSERT INTO t SELECT i, i % 2 FROM n; CREATE TABLE u AS SELECT * FROM t; CREATE INDEX k ON t (-a); ANALYZE"
+        )
+    machine.load(epaxos.SqliteMachine(tmp_path / "old").save())
+    write(machine, "CREATE VIEW fails_each_alter AS SELECT * FROM missing")
+    join = "SELECT t.a, u.a FROM u JOIN t USING (b) LIMIT 3"
+    as_after_a_restart = write(machine, join)
+    with suppress(epaxos.Refused):
+        machine.apply(command(call_of([f"ALTER TABLE t {change}"]), kind))
     assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
 
 
