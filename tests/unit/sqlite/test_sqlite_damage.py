@@ -97,17 +97,27 @@ def test_index_that_0_7_0_has_damaged_is_rebuilt_and_the_write_repeated(new):
     assert damaged._file.db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-@pytest.mark.parametrize("name", ["page", "by_up"])
-def test_damaged_page_stops_the_machine(new, name):
-    (machine := new(*tree())).commit(b"1")
+@pytest.mark.parametrize(
+    ("name", "sql"),
+    [
+        *((name, "DELETE FROM page WHERE id = 2") for name in ("page", "by_up", "sqlite_stat1")),
+        *((name, "ALTER TABLE page RENAME slug TO name") for name in ("f_config", "r_node")),
+    ],
+)
+def test_damaged_page_stops_the_machine(new, name, sql):
+    virtual = "CREATE VIRTUAL TABLE f USING fts5(a)", "CREATE VIRTUAL TABLE r USING rtree(id, x, y)"
+    machine = new(*tree(), *virtual, "CREATE VIEW both AS SELECT * FROM f, r")
+    machine._file.db.execute("ANALYZE")  # as in a file on which a cluster is founded
+    machine.commit(b"1")
     ((page,),) = machine._file.db.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", [name])
     machine.close()
     with machine._path.open("r+b") as file:
         file.seek(4096 * (page - 1))
         file.write(bytes(4096))
     with closing(epaxos.SqliteMachine(machine._path)) as again:
-        with pytest.raises((epaxos.MachineError, sqlite3.DatabaseError), match=r"is damaged|malformed"):
-            write(again, "DELETE FROM page WHERE id = 2")
+        again.committed()
+        with pytest.raises((epaxos.MachineError, sqlite3.DatabaseError), match=r"is damaged|malformed|constructor"):
+            write(again, sql)
         with pytest.raises(epaxos.MachineError, match="cannot go on"):
             again.commit(b"2")
 
