@@ -89,6 +89,13 @@ def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsy
     assert levels.main("toy", "good", "godo") == 2
 
 
+def test_a_part_in_the_background_runs_beside_the_others_at_the_lowest_priority(monkeypatch, tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    parts = {"back": f"nice | timeout {WITHIN_S} tee {pipe}", "front": f"timeout {WITHIN_S} grep -x 19 {pipe}"}
+    monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}, background=("back",)))
+    assert levels.main("toy") == 0
+
+
 def test_the_summary_says_why_a_part_without_tests_has_failed(monkeypatch):
     monkeypatch.setitem(levels.LEVELS, "toy", levels.Level({"count": "seq 100; exit 1"}, skips={}))
     assert str(levels.run_part("toy", "count")).endswith("\n    99\n    100")
