@@ -14,19 +14,25 @@ PROGRAM = """
 import re, sys
 from epaxos import accel, cli
 
-def marked_kb():
-    regions = re.findall(r"(?ms)^Size: +(\\d+).*?^VmFlags: ([^\\n]*)", open("/proc/self/smaps").read())
-    return sum(int(kb) for kb, flags in regions if "hg" in flags.split())
+def marked():
+    regions = re.findall(r"(?ms)^(\\w+)-(\\w+) .*?^VmFlags: ([^\\n]*)", open("/proc/self/smaps").read())
+    return [(int(start, 16), int(end, 16)) for start, end, flags in regions if "hg" in flags.split()]
 
-before_kb = marked_kb()
+def pages(regions):
+    return {page for start, end in regions for page in range(start, end, 4096)}
+
+before = marked()
 for _ in range(2):
     accel.choose("arenas", "use_huge_pages", cli.py_use_huge_pages)()
-print(marked_kb() - before_kb)
+after = marked()
 for _ in range(2):  # beyond the reserve, back to the system, and again
     values = [b"%100d" % number for number in range(250_000)]
     assert list(map(int, values)) == list(range(250_000))
     del values
-print(marked_kb() - before_kb)
+left, reserved = pages(marked()) - pages(before), pages(after) - pages(before)
+if sys.version_info >= (3, 15):  # it asks for huge pages for its own arenas too
+    left &= reserved
+print(4 * len(reserved), 4 * len(left))
 """
 
 
