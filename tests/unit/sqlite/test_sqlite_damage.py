@@ -292,3 +292,13 @@ def test_repeated_insert_gives_the_replies_of_single_ones(new, monkeypatch, last
     quickly = attempt()
     monkeypatch.setattr(statements._Prepared, "is_plain_insert", property(lambda _: False, lambda *_: None))
     assert quickly == attempt()
+
+
+@pytest.mark.parametrize("sql", ["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (1) RETURNING a"])
+def test_refusal_that_outlives_its_machine_does_not_lock_the_file(new, sql):
+    machine = new("CREATE TABLE t (a UNIQUE)", sql)
+    with pytest.raises(epaxos.Refused) as kept:
+        write(machine, sql)
+    machine.close()
+    with closing(epaxos.SqliteMachine(machine._path)) as again:
+        assert again.committed() == b"" and kept.match("UNIQUE")
