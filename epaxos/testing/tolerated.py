@@ -38,7 +38,7 @@ class Tolerated(enum.Enum):
     FAILED_CONSUMER = "a consumer of the log gets an error for a damaged record, until the repair has compacted that"
     PAUSED = "under a leader, the others serve only once damaged replicas are paused, as `epaxos health` advises"
     NO_SOUND_QUORUM = "commands wait for a silent replica, since the others lack a record, or under a leader a quorum"
-    NO_SOUND_COPY = "all voters' copies of a record are damaged. A user would restore a backup from memory"
+    NO_SOUND_COPY = "all voters' copies of a command are damaged. A user would restore a backup from memory"
 
     @property
     def label(self) -> str:

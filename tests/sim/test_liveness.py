@@ -22,6 +22,7 @@ from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.network import Network, size_bytes
 from epaxos.testing.sim.seeds import SeedResult, run_seed
+from epaxos.testing.tolerated import Tolerated
 
 BURST_SEED = 14
 """Its overload is a burst of large values at all sites, half of them on a hot key."""
@@ -35,6 +36,10 @@ PINNED_SEED = 197
 """It changes to EPaxos, and waits a minute for a pin."""
 SPARSE_SEED = 3421
 """Each of its seven sites writes less than the mean while the traffic is measured."""
+TWO_LEADERS_SEED = 9101111
+"""Two of four voters are damaged, and lead one after the other."""
+TWO_HALVES_SEED = 9101220
+"""Only two voters have a command. Its batch is damaged at one, and its decision at the other."""
 
 pytestmark = pytest.mark.slow
 
@@ -113,6 +118,16 @@ def test_the_simulator_does_not_count_heartbeats_as_endless_resending() -> None:
 
 def test_the_simulator_does_not_count_probes_as_endless_resending() -> None:
     assert run_seed(PINNED_SEED, protocol="vr", n=5).violations == ()
+
+
+def test_the_operator_also_pauses_the_next_leader_if_that_is_damaged() -> None:
+    result = run_seed(TWO_LEADERS_SEED, protocol="paxos", n=4, play=LOADS["lifetimes"]())
+    assert (result.violations, result.excused[Tolerated.PAUSED.label]) == ((), 2)
+
+
+def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> None:
+    result = run_seed(TWO_HALVES_SEED, protocol="epaxos", n=3)
+    assert (result.violations, result.excused[Tolerated.NO_SOUND_QUORUM.label]) == ((), 1)
 
 
 def test_a_throttled_simulated_link_sends_slowly_until_the_throttle_ends() -> None:
