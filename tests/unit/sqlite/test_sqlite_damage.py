@@ -116,7 +116,8 @@ def test_damaged_page_stops_the_machine(new, name, sql):
         file.write(bytes(4096))
     with closing(epaxos.SqliteMachine(machine._path)) as again:
         again.committed()
-        with pytest.raises((epaxos.MachineError, sqlite3.DatabaseError), match=r"is damaged|malformed|constructor"):
+        why = "is damaged|malformed" + "|vtable constructor failed" * (name == "f_config")
+        with pytest.raises((epaxos.MachineError, sqlite3.DatabaseError), match=why):
             write(again, sql)
         with pytest.raises(epaxos.MachineError, match="cannot go on"):
             again.commit(b"2")

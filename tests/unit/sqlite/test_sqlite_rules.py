@@ -240,38 +240,37 @@ def test_the_late_inner_table_of_fts3_is_refused_as_after_a_restart(machine):
         write(machine, "SELECT * FROM f_stat")
 
 
+def load_analysed(machine, path, more=""):
+    with closing(sqlite3.connect(path)) as old:
+        old.executescript(
+            "CREATE TABLE t (a, b); WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 20) "
+            f"INSERT INTO t SELECT i, i % 2 FROM n; CREATE TABLE u AS SELECT * FROM t; {more}; ANALYZE"
+        )
+    machine.load(epaxos.SqliteMachine(path).save())
+
+
+def assert_plan_survives(machine, sql, kind):
+    join = "SELECT t.a, u.a FROM u JOIN t USING (b) LIMIT 3"
+    as_after_a_restart = write(machine, join)
+    with suppress(epaxos.Refused):
+        machine.apply(command(call_of([sql]), kind))
+    assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
+
+
 @pytest.mark.parametrize(
     ("explain", "kind"), [("", b"w"), ("", b"W"), ("", DRY_RUN), ("", QUERY), ("EXPLAIN", QUERY), ("EXPLAIN", b"W")]
 )
 def test_an_index_that_is_not_made_changes_no_plan(machine, tmp_path, explain, kind):
-    with closing(sqlite3.connect(tmp_path / "old")) as old:
-        old.executescript(
-            "CREATE TABLE t (a, b); WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 20) "
-            "INSERT INTO t SELECT i, i % 2 FROM n; CREATE TABLE u AS SELECT * FROM t; ANALYZE"
-        )
-    machine.load(epaxos.SqliteMachine(tmp_path / "old").save())
-    join = "SELECT t.a, u.a FROM u JOIN t USING (b) LIMIT 3"
-    as_after_a_restart = write(machine, join)
-    with suppress(epaxos.Refused):
-        machine.apply(command(call_of([f"{explain} CREATE UNIQUE INDEX k ON t (b)"]), kind))
-    assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
+    load_analysed(machine, tmp_path / "old")
+    assert_plan_survives(machine, f"{explain} CREATE UNIQUE INDEX k ON t (b)", kind)
 
 
 @pytest.mark.parametrize("kind", [DRY_RUN, CHECKED_WRITE])
 @pytest.mark.parametrize("change", ["RENAME TO v", "RENAME a TO c", "DROP a"])
 def test_a_table_that_is_not_altered_changes_no_plan(machine, tmp_path, change, kind):
-    with closing(sqlite3.connect(tmp_path / "old")) as old:
-        old.executescript(
-            "CREATE TABLE t (a, b); WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 20) "
-            "INSERT INTO t SELECT i, i % 2 FROM n; CREATE TABLE u AS SELECT * FROM t; CREATE INDEX k ON t (-a); ANALYZE"
-        )
-    machine.load(epaxos.SqliteMachine(tmp_path / "old").save())
+    load_analysed(machine, tmp_path / "old", "CREATE INDEX k ON t (-a)")
     write(machine, "CREATE VIEW fails_each_alter AS SELECT * FROM missing")
-    join = "SELECT t.a, u.a FROM u JOIN t USING (b) LIMIT 3"
-    as_after_a_restart = write(machine, join)
-    with suppress(epaxos.Refused):
-        machine.apply(command(call_of([f"ALTER TABLE t {change}"]), kind))
-    assert write(machine, f"{join} -- prepared anew") == as_after_a_restart
+    assert_plan_survives(machine, f"ALTER TABLE t {change}", kind)
 
 
 def test_a_query_explains_and_sets_nothing(machine):
