@@ -1,6 +1,5 @@
 """Writes that meet a bug of SQLite, and schemas that a snapshot could get wrong."""
 
-import sqlite3
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -116,8 +115,7 @@ def test_damaged_page_stops_the_machine(new, name, sql):
         file.write(bytes(4096))
     with closing(epaxos.SqliteMachine(machine._path)) as again:
         again.committed()
-        why = "is damaged|malformed" + "|vtable constructor failed" * (name == "f_config")
-        with pytest.raises((epaxos.MachineError, sqlite3.DatabaseError), match=why):
+        with pytest.raises(epaxos.MachineError, match=r"(?s)is damaged.*Delete it"):
             write(again, sql)
         with pytest.raises(epaxos.MachineError, match="cannot go on"):
             again.commit(b"2")
