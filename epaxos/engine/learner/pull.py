@@ -66,6 +66,8 @@ class _Request:
     source: PeerId
     pull: Pull
     asked: Now
+    is_small: bool
+    """True if it began with less than the usual window."""
     checksum: int | None = None
     """The checksum of the answer, once a piece has arrived. A duplicated request may get two different answers."""
     data: bytearray = field(default_factory=bytearray)
@@ -108,7 +110,7 @@ class PullClient:
         self._progress_us = 0
         """The time at which the source last had new SCCs, or was changed."""
         self._window = 4 * self._limits.pull_part_bytes
-        """The bytes that the source may send for the next request."""
+        """The usual window: the bytes that the source may send for a request that is not small."""
         self._retries_us: dict[PeerId, int] = {}
         """The wait for each source that has been silent since the last complete answer."""
         self._least_retry_us = RETRY_US
@@ -143,7 +145,8 @@ class PullClient:
             return NEVER
         # The peer that was given up longest ago, so that each gets its turn. Of those never given up, the nearest.
         source = min(sources, key=lambda peer: (self._left_us.get(peer, -1), self._rtt_us(peer)))
-        self._request = _Request(source, self._pull(source, staged), self._out.now)
+        is_small = self._may_finish_alone()
+        self._request = _Request(source, self._pull(source, staged, is_small), self._out.now, is_small)
         self._ask(self._request)
         return self._due_us
 
@@ -184,7 +187,16 @@ class PullClient:
         self._request = None
         self._left_us[source] = self._progress_us = self._out.now.mono_us
 
-    def _pull(self, source: PeerId, staged: Position) -> Pull:
+    def _may_finish_alone(self) -> bool:
+        """True for a voter that is only one epoch behind, and has had no answer in it. It asks for little.
+
+        Its protocol usually brings the Stop before the answer, which is then wasted. Say that 160 kB of commands wait
+        at C for one decision when A leaves the epoch. Their copies would block a link of 28 kB/s for six seconds.
+        """
+        epoch = self._epoch_log.current
+        return epoch.votes and not self._through and not self._peers.later(epoch.number + 1)
+
+    def _pull(self, source: PeerId, staged: Position, is_small: bool) -> Pull:
         self._requests += 1
         staged.resume(self._epoch_log.executor.executed())
         watermark, beyond = staged.executed()
@@ -197,7 +209,7 @@ class PullClient:
             executed=b"" if self._epoch_log.current is UNKNOWN else cbor.dumps([watermark, named]),
             after=self._through.get(source, 0),
             offset=0,
-            window=self._window,
+            window=self._limits.pull_part_bytes // 4 if is_small else self._window,
         )
 
     def _ask(self, request: _Request) -> None:
@@ -243,7 +255,7 @@ class PullClient:
         if len(request.data) >= message.size:
             return self._complete(request)
         if len(request.data) >= end:
-            window = min(2 * request.pull.window, self._limits.pull_window_bytes)
+            window = min(max(2 * request.pull.window, self._window), self._limits.pull_window_bytes)
             request.pull = replace(request.pull, offset=len(request.data), window=window)
             self._ask(request)
         return None
@@ -261,13 +273,14 @@ class PullClient:
         self._retries_us.clear()
         # This answer has measured the link. If it took 3 s, the next one needs a long wait too. If it was prompt, the
         # late ones came from peers that had thawed, and a long wait would only put off the next change of source.
-        self._least_retry_us = max(RETRY_US, min(self._least_retry_us, 2 * (now_us - asked.mono_us)))
+        if not (request.is_small and answer.behind):  # otherwise a larger answer follows, which takes longer
+            self._least_retry_us = max(RETRY_US, min(self._least_retry_us, 2 * (now_us - asked.mono_us)))
         self._through[source], self.behind = answer.through, answer.behind
         # The wait at the source says nothing about the link. Beyond it, over two round trips mean a queue on the link.
         answered_us = min(now_us, asked.mono_us + answer.held_us)
         if now_us - answered_us > 2 * (self._rtt_us(source) + SLACK_US):
             self._window = max(self._limits.pull_part_bytes, self._window // 2)
-        elif answer.behind:  # only an answer that left SCCs behind shows that the window is too small
+        elif answer.behind and not request.is_small:  # only such an answer shows that the usual window is too small
             self._window = min(2 * self._window, self._limits.pull_window_bytes)
         if not answer.behind:
             self.current_us = answered_us
