@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from statistics import median
 from typing import Final
@@ -204,7 +205,11 @@ async def _write(world: World, host: Host, beside: str) -> float:
 
 
 async def _bad_links(world: World, kind: str, host: Host, others: list[Host]) -> None:
-    """The others may need an election, or the end of a lease. From then on none of their writes fails."""
+    """The others may need an election, or the end of a lease. From then on none of their writes fails.
+
+    All of them write at once. A link that drops large packets fails only with its first large message, and a leader
+    stays while it hears a majority. So a site that wrote alone would be cut from that leader, and only be not ready.
+    """
     if not world.cluster.has_quorum(others):
         return
     for other in others:
@@ -215,14 +220,19 @@ async def _bad_links(world: World, kind: str, host: Host, others: list[Host]) ->
             (back if kind == "links that only send" else there).is_silent = True
         world.trouble(kind, [host, other], partial(world.network.heal, host, other))
 
-    async def all_serve() -> bool:
-        try:
-            for other in others * _WRITES:
+    async def keep_writing(other: Host, served: list[Host]) -> None:
+        with suppress(Violation):
+            for _ in range(_WRITES):
                 await _write(world, other, kind)
-                await trio.sleep(0.2)
-        except Violation:
-            return False
-        return True
+                await trio.sleep(0.2 * len(others))
+            served.append(other)
+
+    async def all_serve() -> bool:
+        served: list[Host] = []
+        async with trio.open_nursery() as nursery:
+            for other in others:
+                nursery.start_soon(keep_writing, other, served)
+        return len(served) == len(others)
 
     await world.must(all_serve, f"a bad neighbour stops the other sites: {kind} at {host}")
     world.heal(world.troubles)
