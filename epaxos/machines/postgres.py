@@ -37,6 +37,19 @@ def connection_types() -> tuple[type, ...]:
     return tuple(kind for module, name in names if (kind := getattr(sys.modules.get(module), name, None)))
 
 
+@contextmanager
+def _first_block(db: Any) -> Iterator[Any]:
+    """As psycopg's outermost `db.transaction()`, without the commit. A savepoint would forbid `SET TRANSACTION`."""
+    psycopg = sys.modules["psycopg"]
+    try:
+        yield psycopg.Transaction(db)
+    except BaseException as error:
+        if not db.closed:
+            db.rollback()
+        if not isinstance(error, psycopg.Rollback):
+            raise
+
+
 class PostgresGuard:
     """Watches the one connection that `guarded_connections` names, or else the one attribute that `commit` mentions.
 
@@ -69,7 +82,7 @@ class PostgresGuard:
             raise self._lost("frozen_view or a query")
         self._has_written = True
         try:
-            with self._blocks_as_savepoints() if status == _IDLE else nullcontext():
+            with nullcontext() if status == _CLOSED else self._blocks_as_savepoints():
                 yield
         except Refused:
             self._check("apply")
@@ -89,11 +102,15 @@ class PostgresGuard:
             yield
             return
 
-        def transaction(*args: Any, **kwargs: Any) -> Any:
-            if self._status() == _IDLE:
+        @contextmanager
+        def transaction(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            if is_first := self._status() == _IDLE:
                 self._execute("SHOW server_version")
                 self._has_begun = True
-            return block(*args, **kwargs)
+            with _first_block(db) if is_first and not (args or kwargs) else block(*args, **kwargs) as entered:
+                yield entered
+                if self._status() == _ABORTED:  # the machine has caught an error, and a COMMIT would have rolled back
+                    raise sys.modules["psycopg"].Rollback(entered)
 
         db.transaction = transaction
         try:
@@ -147,7 +164,7 @@ class PostgresGuard:
             self._check("save or frozen_view")
         self._machine.commit(position)
         if self._has_begun and self._status() == _OPEN:
-            self._end(self._db.commit)  # the machine's own `db.transaction()` has become a savepoint
+            self._end(self._db.commit)  # the machine's own `db.transaction()` does not commit
         self._xid, self._has_begun, self._has_written, self._unverified_position = None, False, False, position
 
     def start(self, position: bytes) -> None:

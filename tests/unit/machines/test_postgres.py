@@ -120,7 +120,7 @@ class Rows(epaxos.DurableStateMachine):
 
 @pytest.fixture
 def db(monkeypatch):
-    monkeypatch.setitem(sys.modules, "psycopg", SimpleNamespace(Connection=Connection))
+    monkeypatch.setitem(sys.modules, "psycopg", SimpleNamespace(Connection=Connection, Transaction=id))
     return Connection()
 
 
