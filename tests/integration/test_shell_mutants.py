@@ -1,4 +1,4 @@
-"""Bugs in the rules of membership and repair that no scenario file can reach, each with a test that must fail."""
+"""Bugs in rules that no scenario file can reach, each with a test that must fail."""
 
 from __future__ import annotations
 
@@ -223,6 +223,42 @@ MUTANTS = {
         "has_peers and",
         "False and",
     ),
+    "any-state-is-verified": (
+        "format_rollbacks after_a_misreading and Dropping",
+        "engine.snapshot.formats",
+        "digest_of(frozen) != self.expected.digest",
+        "False",
+    ),
+    "a-database-is-verified": (
+        "format_rollbacks no_unverified_state",
+        "engine.snapshot.formats",
+        " or self._has_database)",
+        ")",
+    ),
+    "unverified-refusals-are-final": (
+        "format_rollbacks broken_verification",
+        "engine.snapshot.formats",
+        "offered, [UNJUDGED]",
+        "offered, []",
+    ),
+    "a-ttl-begins-by-a-disputed-clock": (
+        "../unit/engine/engine_expiry two_clocks_disagree",
+        "engine.batching.admission",
+        "is_disputed or not time_ms",
+        "not time_ms",
+    ),
+    "a-restore-trusts-its-only-clock": (
+        "../unit/engine/epochs by_its_own_clock",
+        "engine.wiring",
+        "configuration.restored:\n            return 0",
+        "configuration.restored:\n            pass",
+    ),
+    "postgres-has-always-committed": (
+        "../unit/machines/postgres rollback_of_earlier",
+        "machines.postgres",
+        "is not True:",
+        "is None:",
+    ),
     "a-new-disk-takes-any-format": (
         "format_rollbacks every_start and Old",
         "engine.snapshot.formats",
@@ -264,7 +300,8 @@ MUTANTS = {
 def test_a_mutant_dies(name: str, tmp_path: Path) -> None:
     test, module, right, wrong = MUTANTS[name]
     file, words = test.split(maxsplit=1)
-    chosen = [Path(__file__).with_name(f"test_{file}.py"), "-k", words, f"--basetemp={tmp_path}"]
+    path = Path(__file__).parent / file
+    chosen = [path.with_name(f"test_{path.name}.py"), "-k", words, f"--basetemp={tmp_path}"]
     line = [sys.executable, "-c", RUN, process.__file__, json.dumps([f"epaxos.{module}", right, wrong]), *chosen]
     done = subprocess.run(line, capture_output=True, text=True, timeout=WITHIN_S, check=False)
     print(done.stdout, done.stderr)
