@@ -163,6 +163,13 @@ async def test_a_refused_change_and_its_dry_run_exit_with_the_cause(
 
 
 @in_a_world
+async def test_the_removal_of_the_last_leaseholder_gets_a_warning(world: World) -> None:
+    await world.found(3)
+    await result(world, "local-reads", "add", "a:", "--at", "R3")
+    assert "no voter reads 'a:' locally" in (await world.run("members", "remove", "R3")).stderr.getvalue()
+
+
+@in_a_world
 async def test_a_change_that_may_have_happened_is_neither_done_nor_failed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
