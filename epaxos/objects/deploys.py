@@ -4,6 +4,7 @@ Capabilities are the compressed CBOR map `{"methods": {name: signature}, "names"
 `signatures.py` has the format of a signature, and `releases/revisions.py` that of a mark, which 0.3.0 does not send.
 The names are those of the types, fields and enum members that the class can decode. A class that uses `zoneinfo`
 adds `"zones": [name, …]`, so that a zone which one host lacks is told from a wrong name, also in a replay.
+A class that converts types with declared fields adds `"converted": {type: [field, …]}`, which 0.8.0 does not send.
 `peers/capabilities.py` exchanges them, and `Caller` checks each write against those that differ from its own.
 """
 
@@ -17,9 +18,11 @@ from typing import Any
 import cbor2
 
 from epaxos.machines.host_failures import zone_names
+from epaxos.objects.encoding.converted import declared_fields, is_at_default
+from epaxos.objects.encoding.forms import CONVERTED
 from epaxos.objects.schema import Schema
 from epaxos.objects.signatures import difference
-from epaxos.objects.values import lacking
+from epaxos.objects.values import Codec, encoder_of, lacking
 from epaxos.peers.hosts import Trait
 
 
@@ -28,7 +31,14 @@ def capabilities_of(schema: Schema) -> bytes:
     methods = {name: method.encoded_signature for name, method in sorted(schema.logged.items()) if method.writes}
     marks = dict(sorted(schema.marks.items()))
     found = {"methods": methods, "names": sorted(schema.codec.names()), "marks": marks}
+    if converted := _converted_fields(schema.codec):
+        found["converted"] = converted
     return zlib.compress(cbor2.dumps(found | ({"zones": sorted(zone_names())} if Trait.ZONES in schema.traits else {})))
+
+
+def _converted_fields(codec: Codec) -> dict[str, list[str]]:
+    declared = {form.name: declared_fields(kind) for kind, form in codec.forms.items() if form.tag == CONVERTED}
+    return {name: sorted(filter(fields.get, fields)) for name, fields in sorted(declared.items()) if fields}
 
 
 @functools.lru_cache(maxsize=16)
@@ -44,9 +54,9 @@ def marks_in(capabilities: bytes) -> dict[str, str]:
 
 
 @functools.lru_cache(maxsize=16)
-def _read(capabilities: bytes) -> tuple[dict[str, bytes], frozenset[str]]:
+def _read(capabilities: bytes) -> tuple[dict[str, bytes], frozenset[str], dict[str, list[str]]]:
     found = cbor2.loads(zlib.decompress(capabilities))
-    return found["methods"], frozenset(found["names"])
+    return found["methods"], frozenset(found["names"]), found.get("converted", {})
 
 
 def why_refused(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str:
@@ -60,10 +70,37 @@ def why_refused(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str
 
 
 def _lacking(schema: Schema, call: bytes, decoded: list[Any], capabilities: bytes) -> str:
-    signatures, names = _read(capabilities)
+    signatures, names, converted = _read(capabilities)
     if (signature := signatures.get(decoded[0])) is None:
         return "lacks the method"
     if missing := lacking(names, call, schema.codec.initial_private):
         return f"lacks {missing}"
     method, args, kwargs = schema.decode(decoded)
+    if converted and (missing := _dropped_field(schema.codec, [args, kwargs], converted)):
+        return f"lacks {missing}"
     return difference(method.encoded_signature, signature, args, kwargs, schema.codec)
+
+
+def _dropped_field(codec: Codec, arguments: list[Any], theirs: Mapping[str, list[str]]) -> str:
+    """Return a field of a converted type that the arguments use, and that a voter lacks. Or return "".
+
+    Say that `Parcel` gains `insured`, and only CA has that release. The converters of VA and IR may ignore the field,
+    and the majority would lose it. A type with as many fields as before is taken to have renamed some.
+    """
+    own, used = _converted_fields(codec), list[str]()
+    grown = {name for name in own.keys() & theirs.keys() if len(own[name]) > len(theirs[name])}
+
+    def check(value: Any) -> None:
+        name = codec.forms[type(value)].name
+        used.extend(
+            f"{name}.{each}" for each in own[name] if each not in theirs[name] and not is_at_default(value, each)
+        )
+
+    checked = {
+        kind: form._replace(check=check)
+        for kind, form in codec.forms.items()
+        if form.tag == CONVERTED and form.name in grown
+    }
+    if checked:
+        encoder_of(codec.forms | checked).encode(arguments)
+    return min(used, default="")

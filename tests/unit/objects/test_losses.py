@@ -2,11 +2,14 @@
 
 import functools
 import gc
+import operator
 import pickle
 import re
-from dataclasses import dataclass, field
+import sys
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, tzinfo
 from decimal import Decimal
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import attrs
@@ -14,6 +17,7 @@ import cbor2
 import numpy as np
 import pydantic
 import pytest
+from sortedcontainers import SortedDict  # hypothesis depends on it
 
 import epaxos
 from epaxos.engine.apply.applier import FrozenState
@@ -22,6 +26,7 @@ from epaxos.engine.snapshot.parts import chunks_of, plain_parts
 from epaxos.machines.hosted import HostedMachine
 from epaxos.objects import values
 from epaxos.objects.commands import Header, command_of
+from epaxos.objects.deploys import capabilities_of, why_refused
 from epaxos.objects.encoding.checks import BATCH_VALUES
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import error_of, raised, result_of
@@ -217,6 +222,8 @@ class Crew:
         (np.zeros((0, 3)), (np.ndarray.tolist, np.array), "shape"),
         (Crew("ann", 8), (lambda crew: crew.name, Crew), "hours"),
         (Guest("Ann"), (lambda guest: guest.name.lower(), Guest), "name"),
+        (SortedDict(operator.neg), (dict, SortedDict), "key"),
+        (SortedDict(operator.neg, {1: 1, 2: 2}), (dict, functools.partial(SortedDict, abs)), "order"),
     ],
 )
 def test_converter_that_hides_its_loss_fails_the_snapshot(value, converter, lost):
@@ -256,6 +263,55 @@ def test_new_field_of_a_converted_class_changes_the_layout_from_cluster_version_
 
     assert layout(9, "day") == layout(9, "day") != layout(9, "day", "phone")
     assert layout(8, "day") == holding(None).save().layout  # as in 0.8.0
+
+
+@pytest.mark.parametrize("name", ["DataFrame", "Series"])
+def test_converter_must_keep_the_dtypes_of_pandas(monkeypatch, name):
+    kind = type(name, (SimpleNamespace,), {})
+    monkeypatch.setitem(sys.modules, "pandas", SimpleNamespace(**{name: kind}))
+    cls = converting(kind, lambda _: 0, lambda _: kind(dtype="float64", dtypes=["float64"]))
+    restarted(holding(kind(dtype="float64", dtypes=["float64"]), cls), cls)
+    with pytest.raises(TypeError, match="dtype"):
+        list(holding(kind(dtype="float32", dtypes=["float32"]), cls).save())
+
+
+def attrs_parcel(**defaults):
+    return attrs.make_class("Parcel", {name: attrs.field(default=each) for name, each in defaults.items()})
+
+
+def dataclass_parcel(**defaults):
+    return make_dataclass("Parcel", [(name, object, each) for name, each in defaults.items()])
+
+
+def struct_parcel(**defaults):
+    """Return a class that declares its fields as msgspec does. The first field has no default."""
+    declared = {"__struct_fields__": tuple(defaults), "__struct_defaults__": tuple(defaults.values())[1:]}
+    return type("Parcel", (SimpleNamespace,), declared)
+
+
+@pytest.mark.parametrize(
+    ("parcel", "default", "unused"),
+    [
+        (attrs_parcel, 0, 0),
+        (attrs_parcel, attrs.Factory(list), []),
+        (dataclass_parcel, None, None),
+        (dataclass_parcel, field(default_factory=list), []),
+        (struct_parcel, 0, 0),
+    ],
+)
+def test_call_that_uses_a_new_field_of_a_converted_class_waits_for_all_voters(parcel, default, unused):
+    def schema_with(kind):
+        return schema_of(converting(kind, vars, lambda fields: kind(**fields)))
+
+    def refusal(value):
+        schema = schema_with(type(value))
+        return why_refused(schema, schema.methods["put"].encode(([value],), {})[0], voters)
+
+    voters = {"VA": capabilities_of(schema_with(parcel(to="")))}
+    grown, renamed = parcel(to="", insured=default), parcel(receiver="")
+    assert "VA lacks Parcel.insured" in refusal(grown(to="ann", insured=500))
+    assert not refusal(grown(to="ann", insured=unused))
+    assert not refusal(renamed(receiver="ann"))
 
 
 def test_key_that_only_a_restarted_replica_would_find_fails_the_snapshot():
