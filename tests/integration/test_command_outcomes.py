@@ -115,6 +115,16 @@ async def test_settle_says_that_a_voter_that_is_down_keeps_its_address(world: Wo
 
 
 @in_a_world
+async def test_members_toml_warns_if_only_a_minority_answers(world: World) -> None:
+    world.is_calm = True
+    await world.found(3)
+    for host, warns in zip(world.hosts[1:], (False, True), strict=True):
+        await world.stop(host)
+        await trio.sleep(3)
+        assert ("may be out of date" in await told(world, EXIT_DONE, "members", "--toml")) == warns
+
+
+@in_a_world
 async def test_local_reads_change_as_asked_and_not_in_a_dry_run(world: World) -> None:
     world.is_calm = True
     await world.found(3)

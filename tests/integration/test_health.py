@@ -206,6 +206,19 @@ async def test_one_full_memory_stops_the_writes_of_a_whole_quorum(
     assert why_needed(found, ["CA"]) == "the memory of JP is full, so all replicas refuse writes"
 
 
+async def test_health_does_not_deny_writes_when_a_learner_answers_for_the_leader(
+    autojump_clock: MockClock, make_config: MakeConfig
+) -> None:
+    async with running(led_by_ca(make_config(3), "raft")) as cluster:
+        await trio.sleep(SETTLE_S)
+        ca, *others = statuses(cluster)
+        learner = {**ca, "role": "learner", "not_ready_reason": "it is a learner"}
+        assert Health.of([learner, *others]).summary.endswith("is unknown without an answer of CA")
+        await cluster.stop("CA")
+        await trio.sleep(SETTLE_S)
+        assert not Health.of([learner, *statuses(cluster)[1:]]).unreached
+
+
 async def test_a_declared_read_replica_never_votes(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     config = make_config(3)
     reader = ReplicaConfig(name="SG", peer=Address("sg.test", 1), client=Address("sg.test", 2), read_replica=True)

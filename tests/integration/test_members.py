@@ -136,6 +136,22 @@ async def test_a_learner_that_calls_at_the_last_moment_has_time_to_be_called_bac
     assert named(cluster, "CA") == "CA VA IR OR"
 
 
+async def test_replace_names_the_running_voter_whose_host_name_the_learner_took(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    ca, addresses = cluster.replicas["CA"], cluster.network.addresses
+    join(cluster, "OR")
+    await ca.add_members("OR")
+    cluster.add("OR2", "OR")
+    cluster.files["OR2"] = file = cluster.files["OR"]
+    _, addresses[file.replica("OR").peer] = addresses.popitem()  # the host name moves to the new machine
+    cluster.launch("OR2", join=True)
+    with pytest.raises(epaxos.Rejected, match="the running voter OR has that address too"):
+        await ca.replace_member("OR")
+    await cluster.stop("OR")
+    await ca.replace_member("OR")
+
+
 async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: MockClock, cluster: Cluster) -> None:
     for name in ("CA", "VA"):
         for wire in cluster.network.wires(name, "IR"):
@@ -144,7 +160,7 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: Mo
         await cluster.replicas["CA"].remove_members("VA")
     assert await put(cluster, "VA") == 1
     await cluster.stop("VA")
-    with pytest.raises(epaxos.Rejected, match=r"has no quorum: start VA IR.*epaxos recover"):
+    with pytest.raises(epaxos.Rejected, match=r"has no quorum: start VA IR.*serving without CA.*epaxos recover"):
         await cluster.replicas["CA"].remove_members("VA", "IR")
 
 
