@@ -14,7 +14,8 @@ from epaxos.client import Client, ResponseError
 from epaxos.command import READ, WHOLE
 from epaxos.config import Address
 from epaxos.config.limits import LimitsConfig
-from epaxos.errors import Rejected
+from epaxos.engine.submission import NO_CLIENT
+from epaxos.errors import Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting.calls import sha1
@@ -166,6 +167,27 @@ async def test_a_watch_that_was_not_applied_refuses_the_transaction() -> None:
         replica.answer(1)
         expected = b"-BUSY try again: not applied\r\n" + OK + QUEUED + b"*-1\r\n"
         assert await receive(client, len(expected)) == expected
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+async def test_exec_does_nothing_after_watch_with_unknown_outcome(retries: int) -> None:
+    replica = FakeReplica(holding=True)
+    async with two(replica) as (alice, bob):
+        await alice.send_all(words("watch a"))
+        await settled()
+        replica.fail(0, Unknown("no result"))
+        assert (await alice.receive_some()).startswith(b"-UNKNOWN")
+        replica.holding = False
+        await expect(alice, "watch a; " * retries + "get a", replies=OK * retries + b"$-1\r\n")
+        await expect(bob, "set a 1", replies=OK)
+        unmarked = replica.kv.digest()
+        replica.submit(NO_CLIENT, 1, replica.submitted[0].run, 1, 0)  # the WATCH takes effect late
+        await settled()
+        assert replica.kv.digest() != unmarked
+        await expect(alice, "multi; set a 2; exec", replies=OK + QUEUED + b"*-1\r\n")
+        await settled()
+        assert replica.kv.digest() == unmarked
+        await expect(alice, "watch a; multi; set a 2; exec", replies=OK * 2 + QUEUED + b"*1\r\n+OK\r\n")
 
 
 async def test_what_a_transaction_and_a_watch_hold_is_bounded() -> None:

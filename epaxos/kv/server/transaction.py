@@ -50,6 +50,7 @@ _ALONE: Final = frozenset(
 """Commands that are refused in a transaction. Most change more than keys, so they would take effect although EXEC does
 nothing. A stale read has no place in the order."""
 _NO_WATCHER: Final = bytes(WATCHER_BYTES)
+"""A name under which no key is marked."""
 
 
 class Transactions:
@@ -66,6 +67,7 @@ class Transactions:
         self._scripts: set[bytes] = set()
         self._watched: dict[bytes, None] = {}
         self._watcher = b""
+        self._trusts_marks = True
 
     @property
     def is_open(self) -> bool:
@@ -142,6 +144,14 @@ class Transactions:
             return []
         return [Unheard(pack_commands(self._secret, [_marking(Op.UNWATCH, keys, watcher)]))]
 
+    def distrust_marks(self) -> None:
+        """Make EXEC do nothing if keys are watched now: a command has an unknown outcome, and may be their WATCH.
+
+        `WATCH k` times out, `GET k` returns 1, another client writes 2, and only then the WATCH takes effect. EXEC
+        would find the mark, and overwrite the 2.
+        """
+        self._trusts_marks = False
+
     # -- the verbs
 
     def _multi(self, item: Local) -> list[Step]:
@@ -174,12 +184,13 @@ class Transactions:
         commands = [
             (place._replace(payload=pack_args([each])),) if isinstance(each, bytes) else each for each in answered
         ]
-        command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
+        watcher = self._watcher if watched and self._trusts_marks else _NO_WATCHER
+        command = exec_command(Op.EXEC, Op.WATCH, watcher, watched, commands)
         if refused := too_large(command, self._limits):
             return [*self.forget(), refused]
-        self._queue = None
-        self._watched.clear()
-        return [Packed(pack_commands(self._secret, [command]), 1)]
+        if self._trusts_marks:
+            self._watched.clear()  # EXEC itself removes the marks
+        return [*self.forget(), Packed(pack_commands(self._secret, [command]), 1)]
 
     def _discard(self, item: Local) -> list[Step]:
         return [_DISCARD_ALONE] if self._queue is None else [*self.forget(), _OK]
@@ -193,7 +204,7 @@ class Transactions:
         if len(self._watched) + len(keys) > MAX_WATCHED:
             return [Refused(replies.failure(Rejected("too_large", f"{MAX_WATCHED} keys are watched at most")))]
         if not self._watched:
-            self._watcher = secrets.token_bytes(WATCHER_BYTES)
+            self._watcher, self._trusts_marks = secrets.token_bytes(WATCHER_BYTES), True
         # One command removes all marks of a connection. If that fit no batch, they would stay at every replica.
         if refused := too_large(_marking(Op.UNWATCH, [*self._watched, *keys], self._watcher), self._limits):
             return [refused]
