@@ -56,8 +56,10 @@ def _search(
         if issubclass(type(each), kinds):  # `isinstance` would run the code of a proxy
             found[id(each)] = each
             continue
+        if len(places) >= OBJECTS_MAX:  # a step takes milliseconds in a large library, and could add no place
+            continue
         new = (place for place in step(each, names) if gc.is_tracked(place[0]) and (id(place[0]), place[1]) not in seen)
-        for part, part_names in islice(new, max(0, OBJECTS_MAX - len(places))):
+        for part, part_names in islice(new, OBJECTS_MAX - len(places)):
             places.append((part, part_names))
             seen.add((id(part), part_names))
     return list(found.values())

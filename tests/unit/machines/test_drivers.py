@@ -1,0 +1,114 @@
+"""The guard of a machine on PyMySQL or SQLAlchemy, against fakes that count rows."""
+
+import sys
+from contextlib import nullcontext, suppress
+from itertools import product
+from types import SimpleNamespace
+
+import pytest
+
+import epaxos
+from epaxos.machines import connections
+from epaxos.machines.durable import MachineDatabase
+from epaxos.machines.guard import Guard
+from epaxos.machines.interface import LostTransaction
+
+
+class Driver:
+    ping, stored, pending = None, 0, 0
+
+    def cursor(self):
+        return nullcontext(SimpleNamespace(execute=lambda sql: setattr(self, "setting", sql)))
+
+    def get_autocommit(self):
+        return False
+
+    def query(self, sql):
+        self.pending += sql == "INSERT"
+
+    def commit(self):
+        self.stored, self.pending = self.stored + self.pending, 0
+
+    def rollback(self):
+        self.pending = 0
+
+    begin, connect = commit, rollback
+
+
+class Alchemy:
+    dialect, closed, invalidated = SimpleNamespace(name="mysql"), False, False
+
+    def __init__(self):
+        self.driver, self.events, self.info = Driver(), {}, {}
+        self.connection = SimpleNamespace(dbapi_connection=self.driver)
+
+    def query(self, sql):
+        self.events["before_cursor_execute"](self, None, sql, (), None, False)
+        self.driver.query(sql)
+
+    def commit(self):
+        self.events["commit"](self)
+        self.driver.commit()
+
+    def rollback(self):
+        self.events["rollback"](self)
+        self.driver.rollback()
+
+    connect = rollback
+
+
+class Rows(epaxos.DurableStateMachine):
+    def __init__(self, db):
+        self.db, self.position = db, b""
+
+    def apply(self, command):
+        if command.isupper():
+            self.db.query(command.decode())
+            return b""
+        getattr(self.db, command.decode())()
+        raise epaxos.Refused("taken")
+
+    def commit(self, position):
+        if position == b"reconnect":
+            self.db.connect()
+        self.db.query("UPDATE")
+        self.position = position
+        self.db.commit()
+
+    def committed(self):
+        return self.position
+
+    def close(self):
+        pass
+
+
+@pytest.mark.parametrize("position", [b"plain", b"reconnect"])
+@pytest.mark.parametrize(("module", "kind"), [("pymysql.connections", Driver), ("sqlalchemy.engine", Alchemy)])
+def test_position_is_stored_exactly_if_no_acknowledged_write_was_lost(monkeypatch, module, kind, position):
+    event = SimpleNamespace(listen=lambda db, name, call: db.events.update({name: call}), contains=lambda *_: False)
+    monkeypatch.setitem(sys.modules, "sqlalchemy.event", event)
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(Connection=kind))
+    for commands in product([b"INSERT", b"SELECT", b"commit", b"rollback", b"connect"], repeat=3):
+        machine, acknowledged = Rows(kind()), 0
+        guard, driver = Guard(machine, print), getattr(machine.db, "driver", machine.db)
+        guard.connections = list  # the search for SQLite would take most of the time
+        MachineDatabase(machine, guard, None, int).committed()
+        assert "wait_timeout" in driver.setting
+        with suppress(LostTransaction):
+            for command in commands:
+                with suppress(epaxos.Refused):
+                    guard.apply(command, False)
+                    acknowledged += command == b"INSERT"
+            guard.commit(position)
+        assert bool(machine.position) == (driver.stored + driver.pending == acknowledged), commands
+
+
+def test_search_takes_no_step_once_it_is_full():
+    steps = []
+
+    def step(each, names):
+        steps.append(each)
+        return [([], names) for _ in range(connections.OBJECTS_MAX)]
+
+    assert connections._search([([], frozenset())], step) == []
+    assert len(steps) == 1
