@@ -190,6 +190,51 @@ async def test_exec_does_nothing_after_watch_with_unknown_outcome(retries: int) 
         await expect(alice, "watch a; multi; set a 2; exec", replies=OK * 2 + QUEUED + b"*1\r\n+OK\r\n")
 
 
+async def replies_to(client: trio.abc.Stream, text: str) -> bytes:
+    await client.send_all(words(text))
+    await settled()
+    return bytes(await client.receive_some())
+
+
+LONG_WATCH = "watch " + "k" * 101
+REFUSED_WATCHES = {
+    "keys": "watch " + " ".join(map(str, range(MAX_WATCHED + 1))),
+    "key_bytes": LONG_WATCH,
+    "between_others": f"watch a; {LONG_WATCH}; watch b",
+    "before_another": f"{LONG_WATCH}; watch b",
+    "database": "select 1; watch a; select 0",
+}
+
+
+@pytest.mark.parametrize("name", REFUSED_WATCHES)
+@pytest.mark.parametrize(("dialect", "nil"), [(2, b"*-1\r\n"), (3, b"_\r\n")])
+async def test_exec_does_nothing_after_refused_watch(name: str, dialect: int, nil: bytes) -> None:
+    replica = FakeReplica()
+    nothing = replica.kv.digest()
+    async with connected(replica, LimitsConfig(key_bytes=100)) as client:
+        await replies_to(client, f"hello {dialect}; {REFUSED_WATCHES[name]}")
+        assert await replies_to(client, "multi; set a 1; exec") == OK + QUEUED + nil
+        assert replica.kv.digest() == nothing
+        assert await replies_to(client, "multi; set a 1; exec") == OK + QUEUED + b"*1\r\n+OK\r\n"
+
+
+@pytest.mark.parametrize("then", ["unwatch", "multi; discard", "reset", "multi; get; exec", "unwatch; watch"])
+async def test_exec_runs_once_refused_watch_is_forgotten(then: str) -> None:
+    async with connected(FakeReplica(), LimitsConfig(key_bytes=100)) as client:
+        found = await replies_to(client, f"{LONG_WATCH}; {then}; multi; {LONG_WATCH}; set a 1; exec")
+        assert found.startswith(b"-REJECTED") and found.endswith(b"*1\r\n+OK\r\n")
+
+
+async def test_exec_runs_after_unknown_outcome_without_watch() -> None:
+    replica = FakeReplica(holding=True)
+    async with connected(replica) as client:
+        await client.send_all(words("set b 1"))
+        await settled()
+        replica.fail(0, Unknown("no result"))
+        replica.holding = False
+        assert (await replies_to(client, "multi; set a 1; exec")).endswith(b"*1\r\n+OK\r\n")
+
+
 async def test_what_a_transaction_and_a_watch_hold_is_bounded() -> None:
     limits = LimitsConfig(batch_bytes=4 << 10, key_bytes=100, value_bytes=1_000)
     replica = FakeReplica()

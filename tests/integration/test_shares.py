@@ -135,6 +135,7 @@ async def test_marks_of_watch(autojump_clock: MockClock, site: Site, monkeypatch
     monkeypatch.setattr(store, "MAX_MARKS", 3)
     writer, *readers = [await site.log_in(user) for user in ("writer", "reader", "a-reader", "reader")]
     assert [await ask("watch a:1") for ask in (writer, *readers)] == ["OK", "OK", "OK", "BUSY"]
+    assert [await readers[2]("multi; get a:1; exec"), await readers[2](), await readers[2]()] == ["OK", "QUEUED", None]
     assert await readers[0]("unwatch") == await readers[2]("watch a:1") == "OK"
     assert [await writer("multi; set a:1 x; exec"), await writer(), await writer()] == ["OK", "QUEUED", ["OK"]]
 

@@ -277,6 +277,18 @@ MUTANTS = {
         "(self.applier.is_full or len(",
         "(len(",
     ),
+    "exec-trusts-a-late-watch": (
+        "gateway_transactions watch_with_unknown",
+        "kv.server.connection",
+        "self._transactions.distrust_marks()",
+        "pass",
+    ),
+    "exec-ignores-a-refused-watch": (
+        "gateway_transactions after_refused_watch",
+        "kv.server.transaction",
+        '_says(item, b"watch") and not self.is_open',
+        "False",
+    ),
     "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),
     "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recover", "if ends:", "if False:"),
     "an-old-copy-has-only-reserved": (

@@ -2,7 +2,7 @@
 
 Commands after MULTI are queued. EXEC makes one command of the state machine of them (`commands/transactions.py`), so a
 transaction is atomic across keys and sites. WATCH is a replicated command that leaves marks on its keys. EXEC does
-nothing if a mark is missing.
+nothing if a mark is missing, or if a WATCH has failed where that of Redis would not.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ MAX_QUEUED: Final = MAX_ENTRIES - MAX_WATCHED - 1
 _ENTRY_BYTES: Final = 200
 """About the memory of a queued key, without its content."""
 
+NOT_RUN: Final = Refused(replies.NIL_ARRAY)
+"""The reply to EXEC after a failed WATCH, in RESP2."""
 _QUEUED: Final = Refused(replies.status(b"QUEUED"))
 _OK: Final = Refused(replies.OK)
 _NESTED: Final = Refused(replies.error(b"ERR MULTI calls can not be nested"))
@@ -50,7 +52,6 @@ _ALONE: Final = frozenset(
 """Commands that are refused in a transaction. Most change more than keys, so they would take effect although EXEC does
 nothing. A stale read has no place in the order."""
 _NO_WATCHER: Final = bytes(WATCHER_BYTES)
-"""A name under which no key is marked."""
 
 
 class Transactions:
@@ -67,12 +68,17 @@ class Transactions:
         self._scripts: set[bytes] = set()
         self._watched: dict[bytes, None] = {}
         self._watcher = b""
-        self._trusts_marks = True
+        self._watch_failed = False
 
     @property
     def is_open(self) -> bool:
         """True between MULTI and EXEC. Otherwise `take` returns what is to be replicated as it is."""
         return self._queue is not None
+
+    @property
+    def is_watching(self) -> bool:
+        """True if the next EXEC depends on a WATCH."""
+        return bool(self._watched) or self._watch_failed
 
     @property
     def queued_bytes(self) -> int:
@@ -137,7 +143,7 @@ class Transactions:
 
     def forget(self) -> list[Step]:
         """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
-        self._queue = None
+        self._queue, self._watch_failed = None, False
         keys, watcher = list(self._watched), self._watcher
         self._watched.clear()
         if not keys:
@@ -150,7 +156,16 @@ class Transactions:
         `WATCH k` times out, `GET k` returns 1, another client writes 2, and only then the WATCH takes effect. EXEC
         would find the mark, and overwrite the 2.
         """
-        self._trusts_marks = False
+        if self._watched:
+            self._watch_failed = True
+
+    def refused(self, item: Item) -> None:
+        """Make EXEC do nothing if `item` is a WATCH: it is refused by a limit that Redis does not have.
+
+        Programs for Redis often ignore the reply to WATCH, and their EXEC would overwrite the writes of other clients.
+        """
+        if _says(item, b"watch") and not self.is_open:
+            self._watch_failed = True
 
     # -- the verbs
 
@@ -167,6 +182,8 @@ class Transactions:
             return [_EXEC_ALONE]
         if self._lost:
             return [*self.forget(), _ABORTED]
+        if self._watch_failed:
+            return [*self.forget(), NOT_RUN]
         answered = self._answered(queue)
         if answered is None:
             detail = f"replies of more than {self._limits.packed_bytes} bytes that need no state, in one transaction"
@@ -184,13 +201,12 @@ class Transactions:
         commands = [
             (place._replace(payload=pack_args([each])),) if isinstance(each, bytes) else each for each in answered
         ]
-        watcher = self._watcher if watched and self._trusts_marks else _NO_WATCHER
-        command = exec_command(Op.EXEC, Op.WATCH, watcher, watched, commands)
+        command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
         if refused := too_large(command, self._limits):
             return [*self.forget(), refused]
-        if self._trusts_marks:
-            self._watched.clear()  # EXEC itself removes the marks
-        return [*self.forget(), Packed(pack_commands(self._secret, [command]), 1)]
+        self._queue = None
+        self._watched.clear()
+        return [Packed(pack_commands(self._secret, [command]), 1)]
 
     def _discard(self, item: Local) -> list[Step]:
         return [_DISCARD_ALONE] if self._queue is None else [*self.forget(), _OK]
@@ -202,11 +218,13 @@ class Transactions:
         if not keys:
             return [_OK]
         if len(self._watched) + len(keys) > MAX_WATCHED:
+            self.refused(item)
             return [Refused(replies.failure(Rejected("too_large", f"{MAX_WATCHED} keys are watched at most")))]
         if not self._watched:
-            self._watcher, self._trusts_marks = secrets.token_bytes(WATCHER_BYTES), True
+            self._watcher = secrets.token_bytes(WATCHER_BYTES)
         # One command removes all marks of a connection. If that fit no batch, they would stay at every replica.
         if refused := too_large(_marking(Op.UNWATCH, [*self._watched, *keys], self._watcher), self._limits):
+            self.refused(item)
             return [refused]
         self._watched |= dict.fromkeys(keys)
         return [Packed(pack_commands(self._secret, [_marking(Op.WATCH, keys, self._watcher)]), 1)]
