@@ -244,7 +244,7 @@ class Disk:
         node = self._find(path)
         if node is None and flags & os.O_CREAT:
             self._take_space(path.name)
-        fd = os.open(path, flags & ~os.O_DSYNC, mode)
+        fd = os.open(path, flags, mode)
         if node is None:
             node = self._find(path.parent).cached[path.name] = File()
         if flags & os.O_TRUNC:
@@ -284,7 +284,12 @@ class Disk:
         pages = opened.node.write(offset, data)
         if opened.is_synchronous:
             opened.node.sync(pages)
-        return os.pwrite(fd, data, offset)
+        written = os.pwrite(fd, data, offset)
+        if opened.is_synchronous and opened.errors < len(opened.node.errors):
+            # Its sync reports an earlier error of the file. That is no new fault, so it does not set `has_failed_meta`.
+            opened.errors = len(opened.node.errors)
+            return -opened.node.errors[-1]
+        return written
 
     def _truncate(self, _: str | None, fd: int, size_bytes: int, *__: int) -> None:
         os.ftruncate(fd, size_bytes)
