@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import resource
@@ -11,11 +12,13 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from epaxos.errors import StorageError
+from epaxos.runtime import system
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
 from epaxos.storage.identity import Owner, PeerRecord, is_disk
 from epaxos.storage.wal_store import WalStore
@@ -326,6 +329,22 @@ def test_opening_a_directory_on_a_full_disk_explains_the_error_and_loses_nothing
     assert said(tmp_path)["incarnation"] == 1
     with opened(tmp_path) as directory:
         assert directory.identity.incarnation == 2
+
+
+@pytest.mark.skipif(not system.is_root(), reason="needs root")
+def test_the_identity_file_keeps_its_owner_when_root_opens_the_directory(tmp_path: Path) -> None:
+    opened(tmp_path).close()
+    os.chown(tmp_path / "identity", 10001, 10002)
+    opened(tmp_path).close()
+    found = (tmp_path / "identity").stat()
+    assert (found.st_uid, found.st_gid) == (10001, 10002)
+
+
+def test_a_start_names_the_file_that_it_may_not_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened(tmp_path).close()
+    monkeypatch.setattr(system, "open_file", Mock(side_effect=PermissionError(errno.EACCES, "Denied", "ca/lock")))
+    with pytest.raises(StorageError, match="Denied: ca/lock"):
+        opened(tmp_path)
 
 
 def test_a_path_that_cannot_be_a_data_directory_is_refused_with_a_reason(tmp_path: Path) -> None:
