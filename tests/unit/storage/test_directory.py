@@ -347,6 +347,13 @@ def test_a_start_names_the_file_that_it_may_not_open(tmp_path: Path, monkeypatch
         opened(tmp_path)
 
 
+def test_a_start_syncs_the_lock_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced = []
+    monkeypatch.setattr(system, "sync", lambda fd, **_: synced.append(os.fstat(fd).st_ino))
+    with opened(tmp_path):
+        assert (tmp_path / "lock").stat().st_ino in synced
+
+
 def test_a_path_that_cannot_be_a_data_directory_is_refused_with_a_reason(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
