@@ -85,10 +85,10 @@ def _dropped_field(codec: Codec, arguments: list[Any], theirs: Mapping[str, list
     """Return a field of a converted type that the arguments use, and that a voter lacks. Or return "".
 
     Say that `Parcel` gains `insured`, and only CA has that release. The converters of VA and IR may ignore the field,
-    and the majority would lose it. A type with as many fields as before is taken to have renamed some.
+    and the majority would lose it. A renamed field counts too, since their converters may ignore the new name.
     """
     own, used = _converted_fields(codec), list[str]()
-    grown = {name for name in own.keys() & theirs.keys() if len(own[name]) > len(theirs[name])}
+    grown = {name for name in own.keys() & theirs.keys() if set(own[name]) - set(theirs[name])}
 
     def check(value: Any) -> None:
         name = codec.forms[type(value)].name

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from decimal import getcontext
 from itertools import repeat
 from threading import get_ident
 from time import monotonic, perf_counter
@@ -95,6 +96,7 @@ class ObjectMachine(WrappingMachine):
         for name, signature in () if header is None else header.signatures.items():
             self._check(name, signature, calls)
         outline = None if writes else self._outline()
+        precision, rounding = (context := getcontext()).prec, context.rounding
         began_s, token = perf_counter(), RUNNING.set(Decided(header, self.clock, writes))
         try:
             outcomes = map(self._call, calls, repeat(is_legacy))
@@ -112,6 +114,10 @@ class ObjectMachine(WrappingMachine):
         if outline is not None and outline != self._outline():
             text = "changed the state, so replicas may differ: change nothing there, or mark it with `@epaxos.writes`"
             self._warn(CHANGING_READ_EVENT, calls, text)
+        if (context := getcontext()).prec != precision or context.rounding != rounding:
+            # Undoing the change would give later calls other results than on 0.8.0.
+            text = "changed the context of `decimal` for later calls, so a restarted replica may differ from its peers"
+            self._warn("restart_may_diverge", calls, f"{text}: use `with decimal.localcontext()`")
         return reply
 
     @property
@@ -205,6 +211,8 @@ class ObjectMachine(WrappingMachine):
             origin = f". The last writes were by {' or '.join(self._suspects)}" if self._suspects else ""
             raise TypeError(f"{error}{origin}") from None
         self._written, self._suspects, self.is_saved = set(), [], True
+        if self.stored.sharing_warning:
+            self.warnings["restart_may_diverge", ""] = self.stored.sharing_warning
         return frozen
 
     def backup_view(self, directory: Directory) -> Iterable[bytes]:

@@ -28,6 +28,7 @@ from epaxos.objects.encoding.checks import SnapshotCheck
 from epaxos.objects.encoding.dry_runs import DryRun
 from epaxos.objects.encoding.encoder import PyEncoder
 from epaxos.objects.encoding.remarks import Remarks
+from epaxos.objects.encoding.sharing import SharingCheck
 from epaxos.objects.migration import Description, Loader, attribute_of, type_name
 from epaxos.objects.replicated import Replicated, options_of
 from epaxos.objects.schema import schema_of
@@ -123,6 +124,8 @@ class ObjectState(Generic[T]):
         self.name = self.object.machine_name or type(self.object).__name__
         self.is_legacy = True
         """True until a write of cluster version 4 is applied. Snapshots have the format of 0.2.0 until then."""
+        self.sharing_warning = ""
+        """`SharingCheck.warning` of the last snapshot."""
         parts = self._parts(self.object)
         self._initial = {
             path: {name: (type_name(self._codec, parts[path].values[name]), each[name][1]) for name in each}
@@ -213,7 +216,10 @@ class ObjectState(Generic[T]):
         parts, spilled = self._parts(self.object), None if spool is None else _Spilled(spool)
         check = SnapshotCheck(self._codec.forms, self._codec.dry_runner)
         remarks = Remarks(check.forms)
-        encoded = self._encode(parts, encoder_of(remarks.forms), spilled, check)
+        sharing = SharingCheck(remarks.forms)
+        encoded = self._encode(parts, encoder_of(remarks.forms if is_backup else sharing.watching()), spilled, check)
+        attributes = {part.place(name): value for part in parts.values() for name, value in part.values.items()}
+        self.sharing_warning = sharing.warning(attributes)
         chunks = spilled or [data for each in encoded.values() for data, _ in each.values()]
         dry_runs = check.dry_runs(chunks)
         if self.is_legacy and self._has_legacy_format:

@@ -1,5 +1,6 @@
 """The checks of snapshots and calls: what they name, what they must leave alone, and data that 0.8.0 could not load."""
 
+import decimal
 import functools
 import gc
 import operator
@@ -242,6 +243,57 @@ def test_array_stays_writeable_or_read_only_whatever_its_converter_gives(convert
     assert [each.item() for each in arrays] == [2, 2, 0, 1]
 
 
+DEEP = attrs.asdict, lambda fields: Crew(**fields)
+FLAT = functools.partial(attrs.asdict, recurse=False), DEEP[1]
+PICKLED = pickle.dumps, pickle.loads
+
+
+def warning_of(cls, rooms, value):
+    machine = holding(value, cls)
+    machine.state.rooms = rooms
+    machine.save()
+    return "".join(machine.warnings.values())
+
+
+@pytest.mark.parametrize("shared", [[1], {"a": 1}, Crew("ann"), ([],)], ids=repr)
+@pytest.mark.parametrize("holder", [lambda shared: shared, lambda shared: {"a": [shared]}, Crew])
+def test_snapshot_warns_of_a_shared_object_that_a_converter_copies(shared, holder):
+    state = holder(shared), [Crew([shared])]
+    for converter in DEEP, PICKLED:
+        assert "App.rooms and App.value: the converter of Crew" in warning_of(converting(Crew, *converter), *state)
+    assert not warning_of(converting(Crew, *FLAT), *state)
+
+
+def test_snapshot_ignores_sharing_that_is_harmless_or_comes_back():
+    constant, crew = (1, Decimal(2)), Crew([[]] * 2)
+    assert not warning_of(converting(Crew, *PICKLED), [constant, crew], [Crew(constant), Crew(constant), crew])
+    assert warning_of(converting(Crew, *DEEP), None, crew)
+
+
+def test_snapshot_warns_of_arrays_that_overlap():
+    cls, grid = converting(np.ndarray, *PICKLED), np.zeros((2, 2))
+    assert "App.rooms and App.value" in warning_of(cls, grid, grid[1])
+    assert not warning_of(cls, grid, [grid, grid[1].copy()])
+    assert not warning_of(cls, grid[:, 0], grid[:, 1])
+
+
+class Tax(epaxos.Replicated):
+    @epaxos.writes
+    def add(self, settings):
+        decimal.setcontext(decimal.Context(**settings))
+        with decimal.localcontext(prec=3):
+            third = Decimal(1) / 3
+        return third / 7
+
+
+@pytest.mark.parametrize("settings", [{}, {"prec": 6}, {"rounding": decimal.ROUND_UP}])
+def test_call_that_changes_the_decimal_context_is_named(settings):
+    machine, call = ObjectMachine(Tax), schema_of(Tax).methods["add"].encode((settings,), {})[0]
+    with decimal.localcontext(decimal.Context()):
+        machine.apply(command_of([call], Header(1, bytes(16), [], is_legacy=False)))
+    assert (("restart_may_diverge", "Tax.add") in machine.warnings) == bool(settings)
+
+
 def test_converter_may_drop_caches_and_convert_fields_without_an_encoding():
     cls = converting(Crew, lambda crew: crew.name.pattern, lambda text: Crew(re.compile(text)))
     crew = changed(Crew(re.compile("a+")), hits=1, _cache=1)
@@ -311,7 +363,7 @@ def test_call_that_uses_a_new_field_of_a_converted_class_waits_for_all_voters(pa
     grown, renamed = parcel(to="", insured=default), parcel(receiver="")
     assert "VA lacks Parcel.insured" in refusal(grown(to="ann", insured=500))
     assert not refusal(grown(to="ann", insured=unused))
-    assert not refusal(renamed(receiver="ann"))
+    assert "VA lacks Parcel.receiver" in refusal(renamed(receiver="ann"))
 
 
 def test_key_that_only_a_restarted_replica_would_find_fails_the_snapshot():
