@@ -38,13 +38,18 @@ RETRY_S: Final = 0.05
 SPARE: Final = "epaxos-lookup"
 
 
+def is_refusal(error: BaseException) -> bool:
+    """True if an error says that the system has refused a thread. Python has no type for that."""
+    return isinstance(error, RuntimeError) and "new thread" in str(error)
+
+
 @contextmanager
 def unless_refused() -> Iterator[None]:
     """Leave the block without an error if the system refuses a thread in it."""
     try:
         yield
     except RuntimeError as error:
-        if "new thread" not in str(error):  # Python has no type for this error
+        if not is_refusal(error):
             raise
 
 

@@ -26,6 +26,7 @@ from epaxos.net.tcp import TcpNetwork
 from epaxos.observe.outlet import Outlet
 from epaxos.runtime import system, threads
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.shell.watchdog import Watchdog
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S
 from tests.support.modules import MODULES
@@ -69,6 +70,11 @@ def test_only_one_module_starts_threads():
             if "to_thread" in text or any(starts.search(each) or also.search(each) for each in calls):
                 found.add(name)
     assert found == {"epaxos.runtime.threads"}
+
+
+def test_watchdog_explains_a_start_without_threads():
+    with no_threads(), pytest.raises(epaxos.MachineError, match="raise its limit on tasks"), Watchdog().watching():
+        pass
 
 
 def test_replica_loads_fetched_snapshot_without_threads_after_chdir(cluster_text, tmp_path, monkeypatch):
