@@ -62,9 +62,11 @@ class FreeSpace(NamedTuple):
     disk_bytes: int
     """The space that the file system has left for the store."""
     map_bytes: int
-    """The space that is left under `limits.map_bytes`."""
+    """The space that is left under `cap`."""
     size_bytes: int
     """The capacity of the store if it were empty."""
+    cap: str = "limits.map_bytes"
+    """The name of the lowest limit on the size of the store's file."""
 
     @property
     def free_bytes(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import io
 import json
+import resource
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
@@ -285,6 +286,22 @@ async def test_at_map_bytes_a_replica_takes_reads_and_writes_once_the_limit_is_r
         assert replica.status()["disk"]["shortage"] == 0
         assert replica.status()["executed"] == written + 1, "reads of one key are not logged"
         assert replica.status()["unlogged_reads"] == 1
+
+
+async def test_a_replica_warns_and_refuses_writes_before_the_file_size_limit(alone: Config, tmp_path: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    shortages = set()
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 24, limits[1]))
+    try:
+        async with epaxos.open_replica(alone, "CA", Register(), data=tmp_path) as replica:
+            with pytest.raises(epaxos.Rejected, match="MB are left of `ulimit -f`: raise it"):
+                for number in range(1_000):
+                    shortages.add(replica.status()["disk"]["shortage"])
+                    await replica.propose(b"%d=" % number + bytes(100_000), writes=[b"a"])
+            assert shortages >= {0, 1}
+            assert await replica.read(b"0", reads=[b"a"]) == bytes(100_000)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
 @pytest.mark.parametrize("protocol", BASELINES)
