@@ -10,19 +10,36 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from epaxos.machines.connections import mentioned_by_commit
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
 
-_STATEMENT: Final = re.compile(r"\s*(?:(?P<write>INSERT|UPDATE|DELETE|REPLACE|MERGE)|COMMIT)\b", re.IGNORECASE)
+_WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
+_ROLLBACK: Final = re.compile(r"\s*ROLLBACK\b(?!.*\bTO\b)", re.IGNORECASE | re.DOTALL)
+_COMMIT: Final = re.compile(r"\s*COMMIT\b", re.IGNORECASE)
+_LIBRARIES: Final = (
+    *("sqlalchemy", "django", "peewee", "dbutils", "psycopg", "psycopg2", "psycopg_pool", "pg8000"),
+    *("pymysql", "MySQLdb", "mysql", "mariadb", "pyodbc", "pymssql", "oracledb", "duckdb", "apsw"),
+)
+_Listener = Callable[..., object]
 
 
 def driver_types() -> tuple[type, ...]:
     """Return the classes to watch, of the libraries that the program has imported."""
-    names = ("sqlalchemy.orm", "Session"), ("sqlalchemy.engine", "Connection"), ("pymysql.connections", "Connection")
+    names = [("pymysql.connections", "Connection")]
+    if not getattr(sys.modules.get("sqlalchemy"), "__version__", "").startswith("1."):  # it has another interface
+        names += ("sqlalchemy.orm", "Session"), ("sqlalchemy.engine", "Connection")
     return tuple(kind for module, name in names if (kind := getattr(sys.modules.get(module), name, None)))
+
+
+def library_of(each: Any) -> str | None:
+    """Return the database library that a module, class, function or object belongs to, if it is a well-known one."""
+    owner = each if issubclass(type(each), (type, FunctionType)) else type(each)
+    module = each.__name__ if type(each) is ModuleType else getattr(owner, "__module__", "")
+    return name if (name := str(module).partition(".")[0]) in _LIBRARIES else None
 
 
 class DriverGuard:
@@ -32,6 +49,11 @@ class DriverGuard:
         self._machine = machine
         self._watches: dict[Any, _Watch] = {}
         self._is_mentioned: dict[str, bool] = {}
+
+    @property
+    def is_watching(self) -> bool:
+        """True if the last check has found a connection."""
+        return bool(self._watches)
 
     @contextmanager
     def running(self, method: str) -> Iterator[None]:
@@ -55,6 +77,8 @@ class DriverGuard:
         for db, watch in self._watches.items():
             if watch.is_lost or (watch.has_accepted and db not in found):
                 raise watch.error()
+            if db not in found:
+                watch.listeners.close()
         self._watches = {db: self._watches.get(db) or _Watch(db, type(self._machine).__name__) for db in found}
 
     def _find(self) -> list[Any]:
@@ -82,10 +106,14 @@ class _Watch:
         self.has_accepted = False
         """True if an earlier command or snapshot has uncommitted writes."""
         self.is_lost = False
+        self.listeners = ExitStack()
+        """Removes the listeners, which would otherwise pile up on a connection that the machine uses again."""
         if hasattr(db, "ping"):
             self._listen_to_pymysql(db)
         elif hasattr(db, "identity_map"):
-            sys.modules["sqlalchemy.event"].listen(db, "after_begin", lambda *args: self._listen(args[-1]))
+            self._subscribe(db, "after_begin", lambda *args: self._listen(args[-1]))
+            if hasattr(db.bind, "pool"):  # bound to a connection, a session may roll back only a savepoint
+                self._subscribe(db, "after_soft_rollback", self._on_session_rollback)
             if db.in_transaction() and db.is_active and db.bind is not None:
                 self._listen(db.connection())
         else:
@@ -111,12 +139,18 @@ class _Watch:
             "Undo one command with a savepoint, such as `begin_nested`. Then restart: the log has all commands"
         )
 
-    def _listen(self, connection: Any) -> None:
+    def _subscribe(self, target: Any, name: str, listener: _Listener) -> None:
         event = sys.modules["sqlalchemy.event"]
-        if not event.contains(connection, "commit", self._on_commit):  # a session may be bound to one connection
-            event.listen(connection, "commit", self._on_commit)
-            event.listen(connection, "rollback", self._on_rollback)
-            event.listen(connection, "before_cursor_execute", self._on_execute)
+        event.listen(target, name, listener)
+        if target in (self._db, getattr(self._db, "bind", None)):  # any other target ends with its transaction
+            self.listeners.callback(event.remove, target, name, listener)
+
+    def _listen(self, connection: Any) -> None:
+        if self._on_commit not in list(connection.dispatch.commit):  # a session may be bound to one connection
+            self._subscribe(connection, "commit", self._on_commit)
+            self._subscribe(connection, "rollback", self._on_rollback)
+            self._subscribe(connection, "before_cursor_execute", self._before_statement)
+            self._subscribe(connection, "after_cursor_execute", self._on_execute)
         is_mysql = connection.dialect.name in ("mysql", "mariadb") and not (connection.closed or connection.invalidated)
         if is_mysql and __name__ not in connection.info:  # `info` lasts as long as the driver's connection
             connection.info[__name__] = True
@@ -124,23 +158,44 @@ class _Watch:
 
     def _listen_to_pymysql(self, db: Any) -> None:
         _lift_wait_timeout(db)
-        _call_before(db, "query", lambda sql="", *_: self._on_statement(db, sql))
-        _call_before(db, "commit", self._on_commit)
-        _call_before(db, "begin", self._on_commit)  # in MySQL, BEGIN commits the open transaction
-        _call_before(db, "rollback", self._on_rollback)
-        _call_before(db, "connect", self._on_reconnect)
+        self._wrap("query", after=self._on_query)
+        self._wrap("commit", after=self._on_commit)
+        self._wrap("begin", after=self._on_commit)  # in MySQL, BEGIN commits the open transaction
+        self._wrap("rollback", before=self._on_rollback)
+        self._wrap("connect", before=self._on_reconnect)
 
-    def _on_execute(self, connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
-        self._on_statement(connection.connection.dbapi_connection, sql)
+    def _wrap(self, name: str, before: _Listener = lambda: None, after: _Listener = lambda *_: None) -> None:
+        """Call listeners around a method of the connection. PyMySQL has no events."""
+        method = getattr(self._db, name)
 
-    def _on_statement(self, db: Any, sql: str | bytes) -> None:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self._before_statement()
+            before()
+            result = method(*args, **kwargs)
+            after(result, *args)
+            return result
+
+        setattr(self._db, name, call)
+        self.listeners.callback(setattr, self._db, name, method)
+
+    def _before_statement(self, *_: Any) -> None:
         if self.is_lost and self.method == "commit":
             raise self.error()
-        if not (found := _STATEMENT.match(sql if isinstance(sql, str) else sql[:100].decode("latin-1"))):
-            return
-        if not found["write"]:
-            self._on_commit()
-        elif not (db.get_autocommit() if hasattr(db, "get_autocommit") else getattr(db, "autocommit", None) is True):
+
+    def _on_query(self, count: int, sql: str | bytes = "", *_: Any) -> None:
+        text = sql if isinstance(sql, str) else sql[:100].decode("latin-1")
+        self._on_statement(self._db, text, count, bool(self._db._result.description))
+
+    def _on_execute(self, connection: Any, cursor: Any, sql: str, *_: Any) -> None:
+        self._on_statement(connection.connection.dbapi_connection, sql, cursor.rowcount, bool(cursor.description))
+
+    def _on_statement(self, db: Any, sql: str, count: int, has_rows: bool) -> None:
+        if _ROLLBACK.match(sql):
+            self._on_rollback()
+        elif _COMMIT.match(sql) or not _is_in_transaction(db, has_rows):  # as after DDL in MySQL, or with MyISAM
+            if not has_rows:  # a SELECT commits nothing
+                self._on_commit()
+        elif _WRITE.match(sql) and (count or has_rows):  # SQLite counts the rows of RETURNING once they are fetched
             self._has_written = True
 
     def _on_commit(self, *_: Any) -> None:
@@ -149,6 +204,10 @@ class _Watch:
     def _on_rollback(self, *_: Any) -> None:
         self.is_lost |= self.has_accepted
         self._has_written = False
+
+    def _on_session_rollback(self, _session: Any, transaction: Any) -> None:
+        if transaction.parent is None:  # it drops unflushed objects, even if the session has no connection yet
+            self._on_rollback()
 
     def _on_reconnect(self, *_: Any) -> None:
         self.is_lost |= self.has_accepted or (self._has_written and self.method in ("apply", "load"))
@@ -160,12 +219,11 @@ def _lift_wait_timeout(db: Any) -> None:
         cursor.execute("SET SESSION wait_timeout = 31536000")  # the maximum, a year
 
 
-def _call_before(db: Any, name: str, listener: Callable[..., None]) -> None:
-    """Call the listener before each call of that method of a connection. PyMySQL has no events."""
-    method = getattr(db, name)
-
-    def call(*args: Any, **kwargs: Any) -> Any:
-        listener(*args)
-        return method(*args, **kwargs)
-
-    setattr(db, name, call)
+def _is_in_transaction(db: Any, has_rows: bool) -> bool:
+    """Return True if the statement that a driver's connection has just run may have left a transaction open."""
+    if isinstance(is_open := getattr(db, "in_transaction", None), bool):
+        return is_open
+    if not hasattr(db, "get_autocommit"):
+        return getattr(db, "autocommit", None) is not True
+    status = getattr(db, "server_status", None)  # PyMySQL updates it only after a statement without rows
+    return bool((status or 0) & 1) or ((has_rows or status is None) and not db.get_autocommit())

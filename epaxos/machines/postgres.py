@@ -74,6 +74,11 @@ class PostgresGuard:
         self._unverified_position: bytes | None = None
         """The position of the last commit, until the next command."""
 
+    @property
+    def is_watching(self) -> bool:
+        """True if the machine has an open connection that this guard can watch."""
+        return self._status() != _CLOSED
+
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Guard the `apply` of a write. Raises LostTransaction."""

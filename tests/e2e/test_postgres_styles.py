@@ -169,3 +169,121 @@ def test_the_transaction_of_a_read_has_no_idle_timeout(dsn, style):
     with closing(style(f"{dsn} options=-cidle_in_transaction_session_timeout=1h")) as machine:
         guard_of(machine).apply(READ, is_query=True)
         assert machine.run("SHOW idle_in_transaction_session_timeout").fetchone() == ("0",)
+
+
+@pytest.fixture(params=["psycopg", "psycopg2", "sqlite"])
+def engine(request, dsn, tmp_path):
+    sa = pytest.importorskip("sqlalchemy", reason="SQLAlchemy is missing: `.ci/install programs` installs it")
+    if (driver := request.param) == "sqlite":
+        engine = sa.create_engine(f"sqlite:///{tmp_path}/db")
+    else:
+        engine = sa.create_engine(
+            f"postgresql+{driver}://", creator=lambda: importlib.import_module(driver).connect(dsn)
+        )
+    with engine.begin() as db:
+        db.exec_driver_sql("DROP TABLE IF EXISTS labels")
+        db.exec_driver_sql("CREATE TABLE labels (n int PRIMARY KEY)")
+    yield engine
+    engine.dispose()
+
+
+class Orm(Plain):
+    """Stores each number once, through SQLAlchemy."""
+
+    def __init__(self, engine):
+        self.sa, self.orm = map(importlib.import_module, ["sqlalchemy", "sqlalchemy.orm"])
+        self.engine = engine
+        self.db = self.connect()
+
+    def connect(self):
+        return self.orm.Session(self.engine)
+
+    def run(self, sql):
+        return self.db.execute(self.sa.text(sql))
+
+    def add(self, n):
+        self.run(f"INSERT INTO labels VALUES ({n}) ON CONFLICT DO NOTHING")
+
+    def apply(self, command):
+        if command == b"rollback":
+            self.db.rollback()
+        else:
+            self.add(int(command))
+        return b""
+
+    def commit(self, position):
+        self.db.commit()
+
+    def guarded_connections(self):
+        return [self.db]  # saves a search, which takes a second in SQLAlchemy
+
+
+class Core(Orm):
+    def connect(self):
+        return self.engine.connect()
+
+
+class Savepoints(Orm):
+    def add(self, n):
+        with suppress(self.sa.exc.IntegrityError), self.db.begin_nested():
+            self.run(f"INSERT INTO labels VALUES ({n}) RETURNING n").all()
+
+
+class CommitsAtOnce(Orm):
+    def connect(self):
+        return self.orm.Session(self.engine.execution_options(isolation_level="AUTOCOMMIT"))
+
+
+class Unflushed(Orm):
+    def add(self, n):
+        if n not in self.db.info:
+            table = self.sa.Table("labels", self.sa.MetaData(), self.sa.Column("n", self.sa.Integer, primary_key=True))
+            self.db.info[n] = self.orm.registry().map_imperatively(type("Label", (), {}), table).class_
+            self.db.add(self.db.info[n](n=n))
+
+
+class SessionPerCommit(Orm):
+    def commit(self, position):
+        self.db.commit()
+        self.db.close()
+        self.db = self.orm.Session(self.db.bind)
+
+
+class SessionsOnOneConnection(SessionPerCommit):
+    def connect(self):
+        return self.orm.Session(self.engine.connect())
+
+    def close(self):
+        with self.db.bind as connection, self.db:
+            assert len(connection.dispatch.commit) <= 1, "listeners pile up"
+
+
+@pytest.mark.parametrize(
+    "style", [Orm, Core, Savepoints, CommitsAtOnce, Unflushed, SessionPerCommit, SessionsOnOneConnection]
+)
+def test_sqlalchemy_stops_exactly_if_a_rollback_has_lost_a_write(engine, style):
+    with closing(style(engine)) as machine:
+        guard, has_stopped = guard_of(machine), False
+        for commands in (b"1", b"1", b"2"), (b"2", b"rollback"), (b"rollback", b"3"):
+            for command in commands:
+                guard.apply(command, is_query=False)
+            guard.commit(b"position")
+        guard.apply(b"4", is_query=False)
+        try:
+            guard.apply(b"rollback", is_query=False)
+        except LostTransaction:
+            has_stopped = True
+        assert machine.run("SELECT count(*) FROM labels").scalar() == 4 - has_stopped
+
+
+@pytest.mark.parametrize("engine", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("is_scoped", [False, True])
+def test_a_session_in_an_attribute_is_watched_and_a_scoped_one_is_reported(engine, is_scoped):
+    with closing(Orm(engine)) as machine:
+        machine.guarded_connections, events = lambda: None, []
+        if is_scoped:
+            machine.db = machine.orm.scoped_session(machine.connect)
+        guard = HostedMachine(machine, None, lambda event, _: events.append(event)).guard
+        guard.start(b"")
+        assert guard.drivers.is_watching != is_scoped
+        assert events == ["transaction_unguarded"] * is_scoped

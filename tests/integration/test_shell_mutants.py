@@ -259,6 +259,24 @@ MUTANTS = {
         "is not True:",
         "is None:",
     ),
+    "a-driver-rolls-back-unnoticed": (
+        "../unit/machines/drivers stored_exactly",
+        "machines.drivers",
+        "self.is_lost |= self.has_accepted\n",
+        "pass\n",
+    ),
+    "a-driver-reconnects-unnoticed": (
+        "../unit/machines/drivers stored_exactly",
+        "machines.drivers",
+        "|= self.has_accepted or (",
+        "|= (",
+    ),
+    "a-driver-stores-a-position-after-a-loss": (
+        "../unit/machines/drivers stored_exactly",
+        "machines.drivers",
+        "if self.is_lost and self.method",
+        "if False and self.method",
+    ),
     "a-new-disk-takes-any-format": (
         "format_rollbacks every_start and Old",
         "engine.snapshot.formats",

@@ -16,6 +16,7 @@ from epaxos.machines.interface import LostTransaction
 
 class Driver:
     ping, stored, pending = None, 0, 0
+    server_status, _result = 0, SimpleNamespace(description=None)
 
     def cursor(self):
         return nullcontext(SimpleNamespace(execute=lambda sql: setattr(self, "setting", sql)))
@@ -25,6 +26,10 @@ class Driver:
 
     def query(self, sql):
         self.pending += sql == "INSERT"
+        self.server_status = int(sql != "CREATE")
+        if sql == "CREATE":
+            Driver.commit(self)
+        return int(sql != "DELETE")
 
     def commit(self):
         self.stored, self.pending = self.stored + self.pending, 0
@@ -37,6 +42,7 @@ class Driver:
 
 class Alchemy:
     dialect, closed, invalidated = SimpleNamespace(name="mysql"), False, False
+    dispatch = SimpleNamespace(commit=())
 
     def __init__(self):
         self.driver, self.events, self.info = Driver(), {}, {}
@@ -44,7 +50,8 @@ class Alchemy:
 
     def query(self, sql):
         self.events["before_cursor_execute"](self, None, sql, (), None, False)
-        self.driver.query(sql)
+        cursor = SimpleNamespace(rowcount=self.driver.query(sql), description=None)
+        self.events["after_cursor_execute"](self, cursor, sql, (), None, False)
 
     def commit(self):
         self.events["commit"](self)
@@ -85,10 +92,10 @@ class Rows(epaxos.DurableStateMachine):
 @pytest.mark.parametrize("position", [b"plain", b"reconnect"])
 @pytest.mark.parametrize(("module", "kind"), [("pymysql.connections", Driver), ("sqlalchemy.engine", Alchemy)])
 def test_position_is_stored_exactly_if_no_acknowledged_write_was_lost(monkeypatch, module, kind, position):
-    event = SimpleNamespace(listen=lambda db, name, call: db.events.update({name: call}), contains=lambda *_: False)
+    event = SimpleNamespace(listen=lambda db, name, call: db.events.update({name: call}), remove=print)
     monkeypatch.setitem(sys.modules, "sqlalchemy.event", event)
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(Connection=kind))
-    for commands in product([b"INSERT", b"SELECT", b"commit", b"rollback", b"connect"], repeat=3):
+    for commands in product([b"INSERT", b"SELECT", b"DELETE", b"CREATE", b"commit", b"rollback", b"connect"], repeat=3):
         machine, acknowledged = Rows(kind()), 0
         guard, driver = Guard(machine, print), getattr(machine.db, "driver", machine.db)
         guard.connections = list  # the search for SQLite would take most of the time
@@ -101,6 +108,27 @@ def test_position_is_stored_exactly_if_no_acknowledged_write_was_lost(monkeypatc
                     acknowledged += command == b"INSERT"
             guard.commit(position)
         assert bool(machine.position) == (driver.stored + driver.pending == acknowledged), commands
+
+
+def test_a_connection_that_returns_to_its_pool_keeps_no_listener(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pymysql.connections", SimpleNamespace(Connection=Driver))
+    guard = Guard(machine := Rows(first := Driver()), print)
+    query = first.query
+    guard.commit(b"plain")
+    assert first.query != query
+    machine.db = Driver()
+    guard.commit(b"plain")
+    assert first.query == query
+
+
+@pytest.mark.parametrize("named", [None, 0, 1])
+def test_a_pool_is_reported_unless_the_guard_is_off(named):
+    machine, events = Rows(type("Pool", (Driver,), {"__module__": "psycopg_pool.pool"})()), []
+    machine.guarded_connections = lambda: None if named is None else [machine.db] * named
+    guard = Guard(machine, lambda event, _: events.append(event))
+    guard.start(b"")
+    guard.apply(b"INSERT", False)
+    assert events == ["transaction_unguarded"] * (named != 0)
 
 
 def test_search_takes_no_step_once_it_is_full():
