@@ -71,7 +71,7 @@ for i = 1, #KEYS do
     local count = ttl == -1 and live:match('{count}') and key:sub(-{suffix_bytes}) == '{suffix}' and tonumber(live)
     if mode == 'counter' or mode == 'counter?' then
         if ttl == -2 or count and count < tonumber(value) then
-            outcome, number = 'raised', math.max(number > 0 and number or now_us, tonumber(value))
+            outcome, number = 'raised ' .. live, math.max(number > 0 and number or now_us, tonumber(value))
             if is_real then redis.call('SET', key, string.format('%d', number)) end
         else
             outcome = (mode == 'counter' or live == value) and 'existing' or 'undecided'
@@ -95,7 +95,10 @@ for i = 1, #KEYS do
 end
 return outcomes
 """
-"""Decides the outcome of each `Key` by the cluster's time and the present value, and runs its `Write`s."""
+"""Decides the outcome of each `Key` by the cluster's time and the present value, and runs its `Write`s.
+
+The outcome `raised` is followed by a space and the value that it overwrites, if any.
+"""
 _CALL: Final = "if name == {name!r} then redis.call({args}, key, unpack(ARGV, at + 2, last)) end\n"
 """The script has one for each command that it needs. Passed on as a variable, a name would touch all keys."""
 _HEAD_BYTES: Final = 128
@@ -146,7 +149,7 @@ class KeyWriter(ABC):
 
     @abstractmethod
     def _note(self, name: bytes, outcome: str) -> None:
-        """Take note of one of `OUTCOMES`."""
+        """Take note of one of `OUTCOMES`, in the form that `_WRITE` gives it."""
 
     @abstractmethod
     def _pieces(self, name: bytes) -> AsyncGenerator[Iterable[Write]]:
@@ -306,7 +309,9 @@ class KeyWriter(ABC):
 class KeyRestore(KeyWriter):
     """One run over the keys of `store` that begin with one of `prefixes`. Raises ConfigError."""
 
-    def __init__(self, store: Store, prefixes: tuple[bytes, ...], config: Config, choices: Choices) -> None:
+    def __init__(
+        self, store: Store, prefixes: tuple[bytes, ...], config: Config, choices: Choices, warn: Callable[[str], None]
+    ) -> None:
         if choices.token_base is not None and not 0 < choices.token_base <= TOKEN_BASE_MAX:
             raise ConfigError(f"the token base is a number from 1 to {TOKEN_BASE_MAX}, above every token ever given")
         super().__init__(config, dry_run=choices.dry_run)
@@ -318,6 +323,7 @@ class KeyRestore(KeyWriter):
         """The first of those keys."""
         self._store = store
         self._choices = choices
+        self._warn = warn
 
     async def run(self, progress: Progress) -> None:
         """Write the keys, or only judge them. Raises the errors of a client, except for keys that are too large."""
@@ -337,6 +343,13 @@ class KeyRestore(KeyWriter):
                 nursery.start_soon(work)
 
     def _note(self, name: bytes, outcome: str) -> None:
+        outcome, _, overwritten = outcome.partition(" ")
+        if overwritten:  # no backup has this value, and an interrupted run prints no report
+            did = "would overwrite" if self._dry_run else "overwrote"
+            self._warn(
+                f"{did} the value {overwritten} of {_shown(name)}, which looks like a counter of fencing tokens. "
+                f"If it is other data, set it back to {overwritten} after the restore"
+            )
         self.counts[outcome] += 1
         if outcome != "restored" and self.counts[outcome] <= NAMED_MAX:
             self.named[outcome].append(name.decode(errors="backslashreplace"))
