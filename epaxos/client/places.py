@@ -79,7 +79,10 @@ class Places:
             # From the far end of a tunnel, an advertised 127.0.0.1:6379 may be another cluster of the same name and id.
             disks = set() if self.known is None else {member.disk for member in self.known.members} - {""}
             if not any(member.disk in disks for member in found.members):
-                raise Stranger(f"no member of this cluster answers at {address}")
+                raise Stranger(
+                    f"no member of this cluster answers at {address}. After a restore, restart this program with the "
+                    "file that `epaxos restore` printed"
+                )
         elif found.name != config.names[at] and not self._may_stand_in(at, found):
             raise Stranger(
                 f"the replica at {address} is {found.name}, not {config.names[at]}. {_CORRECT}. "
