@@ -35,6 +35,32 @@ _Place = tuple[Any, frozenset[str]]
 """An object, and the names that say where the search goes on from it."""
 
 
+class OwnConnections:
+    """Finds the connections that `guarded_connections` names, or else the attributes that `commit` mentions.
+
+    A search can take 100 ms, and a machine may take another connection from its pool for each transaction. So the
+    result is remembered by the names of the attributes.
+    """
+
+    def __init__(self, machine: DurableStateMachine) -> None:
+        self._machine = machine
+        self._is_mentioned: dict[frozenset[str], bool] = {}
+        """The key has all the attributes that hold one connection, since `commit` may mention only some of them."""
+
+    def find(self, kinds: tuple[type, ...]) -> list[Any]:
+        """Return the machine's present connections of these classes."""
+        if not kinds:
+            return []
+        if (named := self._machine.guarded_connections()) is not None:
+            return [db for db in named if issubclass(type(db), kinds)]
+        attributes = getattr(self._machine, "__dict__", {}).copy()
+        held = {name: db for name, db in attributes.items() if issubclass(type(db), kinds)}
+        found = {frozenset(name for name in held if held[name] is db): db for db in held.values()}
+        for names in found.keys() - self._is_mentioned.keys():
+            self._is_mentioned[names] = found[names] in mentioned_by_commit(self._machine, kinds)
+        return [db for names, db in found.items() if self._is_mentioned[names]]
+
+
 def mentioned_by_commit(machine: DurableStateMachine, kinds: tuple[type, ...] = _SQLITE) -> list[Any]:
     """Return the connections that the names in the code of `commit` lead to, also through the code that it mentions."""
     return _search([(machine, frozenset({"commit"}))], _mentioned, kinds)

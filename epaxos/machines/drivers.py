@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from epaxos.machines.connections import mentioned_by_commit
+from epaxos.machines.connections import OwnConnections
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
 
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
@@ -48,7 +48,7 @@ class DriverGuard:
     def __init__(self, machine: DurableStateMachine) -> None:
         self._machine = machine
         self._watches: dict[Any, _Watch] = {}
-        self._is_mentioned: dict[str, bool] = {}
+        self._connections = OwnConnections(machine)
 
     @property
     def is_watching(self) -> bool:
@@ -73,24 +73,13 @@ class DriverGuard:
 
     def check(self) -> None:
         """Watch any new connection. Raises LostTransaction if an old connection has lost commands."""
-        found = self._find()
+        found = self._connections.find(driver_types())
         for db, watch in self._watches.items():
             if watch.is_lost or (watch.has_accepted and db not in found):
                 raise watch.error()
             if db not in found:
                 watch.listeners.close()
         self._watches = {db: self._watches.get(db) or _Watch(db, type(self._machine).__name__) for db in found}
-
-    def _find(self) -> list[Any]:
-        if not (kinds := driver_types()):
-            return []
-        if (named := self._machine.guarded_connections()) is not None:
-            return [db for db in named if issubclass(type(db), kinds)]
-        attributes = getattr(self._machine, "__dict__", {}).copy()
-        found = {name: db for name, db in attributes.items() if issubclass(type(db), kinds)}
-        for name in found.keys() - self._is_mentioned.keys():
-            self._is_mentioned[name] = found[name] in mentioned_by_commit(self._machine, kinds)
-        return [db for name, db in found.items() if self._is_mentioned[name]]
 
 
 class _Watch:

@@ -17,7 +17,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
 from epaxos.errors import Refused
-from epaxos.machines.connections import mentioned_by_commit
+from epaxos.machines.connections import OwnConnections
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
 
 _IDLE: Final = 0
@@ -60,8 +60,7 @@ class PostgresGuard:
         self._machine = machine
         self._name = type(machine).__name__
         self._warn = warn
-        self._attributes: list[Any] = []
-        self._mentioned: list[Any] = []
+        self._connections = OwnConnections(machine)
         self._db: Any = None
         self._xid: int | None = None
         """The id of the transaction that has uncommitted writes."""
@@ -210,7 +209,7 @@ class PostgresGuard:
 
     def _status(self) -> int:
         """Find the connection, which the machine may have replaced, and return the status of its transaction."""
-        found = self._find(kinds) if (kinds := connection_types()) else []
+        found = self._connections.find(connection_types())
         if len(found) == 1:
             self._db = found[0]
         elif self._xid is None:
@@ -219,17 +218,6 @@ class PostgresGuard:
             return _CLOSED  # CockroachDB speaks the same protocol, without the ids
         status = int(self._db.info.transaction_status)
         return _OPEN if status == _BUSY and getattr(self._db.info, "pipeline_status", False) else status
-
-    def _find(self, kinds: tuple[type, ...]) -> list[Any]:
-        if (named := self._machine.guarded_connections()) is not None:
-            return [db for db in named if issubclass(type(db), kinds)]
-        attributes = [
-            db for db in getattr(self._machine, "__dict__", {}).copy().values() if issubclass(type(db), kinds)
-        ]
-        if attributes != self._attributes:
-            self._attributes = attributes
-            self._mentioned = [db for db in mentioned_by_commit(self._machine, kinds) if db in attributes]
-        return self._mentioned
 
     def _execute(self, sql: str) -> Any:
         """Return the first value of the result, if there is one, whatever kind of rows the machine has asked for."""

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 import epaxos
+from epaxos.machines import connections
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import LostTransaction
@@ -243,3 +244,25 @@ def test_postgres_guard_follows_guarded_connections(db, is_named):
     guard.apply(b"count add", is_query=False)
     with pytest.raises(LostTransaction) if is_named else nullcontext():
         guard.apply(b"rollback", is_query=False)
+
+
+def test_postgres_guard_follows_a_pooled_connection_without_another_search(db, monkeypatch):
+    guard = started(machine := Rows(db)).guard
+    guard.apply(b"add", is_query=False)
+    monkeypatch.setattr(connections, "_search", lambda *_: pytest.fail("a search for each transaction"))
+    guard.commit(b"position")
+    machine.db = None
+    assert not guard.postgres.is_watching
+    machine.db = Connection()
+    guard.apply(b"add", is_query=False)
+    with pytest.raises(LostTransaction):
+        guard.apply(b"rollback", is_query=False)
+
+
+def test_postgres_guard_ignores_an_alias_that_gets_its_own_connection(db):
+    machine = Rows(db)
+    machine.reader = db
+    guard = started(machine).guard
+    assert guard.postgres.is_watching
+    machine.reader = Connection()
+    assert guard.postgres.is_watching
