@@ -9,7 +9,7 @@ import pytest
 
 import epaxos
 from epaxos.machines import connections
-from epaxos.machines.durable import MachineDatabase
+from epaxos.machines.durable import MachineDatabase, closing_database
 from epaxos.machines.guard import Guard
 from epaxos.machines.interface import LostTransaction
 
@@ -140,3 +140,13 @@ def test_search_takes_no_step_once_it_is_full():
 
     assert connections._search([([], frozenset())], step) == []
     assert len(steps) == 1
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_error_of_close_is_raised_unless_the_machine_has_failed(has_failed):
+    machine = Rows(Driver())
+    machine.close = lambda: 1 / 0
+    expected = LostTransaction if has_failed else ZeroDivisionError
+    with pytest.raises(expected, match="division by zero"), closing_database(machine):
+        if has_failed:
+            raise LostTransaction("the connection is lost")
