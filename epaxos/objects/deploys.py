@@ -4,7 +4,8 @@ Capabilities are the compressed CBOR map `{"methods": {name: signature}, "names"
 `signatures.py` has the format of a signature, and `releases/revisions.py` that of a mark, which 0.3.0 does not send.
 The names are those of the types, fields and enum members that the class can decode. A class that uses `zoneinfo`
 adds `"zones": [name, …]`, so that a zone which one host lacks is told from a wrong name, also in a replay.
-A class that converts types with declared fields adds `"converted": {type: [field, …]}`, which 0.8.0 does not send.
+A class that converts types with declared fields adds `"converted": {type: [field, …]}` and its `"snapshot_version"`,
+which 0.8.0 does not send.
 `peers/capabilities.py` exchanges them, and `Caller` checks each write against those that differ from its own.
 """
 
@@ -30,10 +31,14 @@ def capabilities_of(schema: Schema) -> bytes:
     """Return the capabilities of a class. Reads are left out, since no other replica needs to run them."""
     methods = {name: method.encoded_signature for name, method in sorted(schema.logged.items()) if method.writes}
     marks = dict(sorted(schema.marks.items()))
-    found = {"methods": methods, "names": sorted(schema.codec.names()), "marks": marks}
+    found: dict[str, Any] = {"methods": methods, "names": sorted(schema.codec.names()), "marks": marks}
     if converted := _converted_fields(schema.codec):
-        found["converted"] = converted
+        found |= {"converted": converted, "snapshot_version": _snapshot_version(schema)}
     return zlib.compress(cbor2.dumps(found | ({"zones": sorted(zone_names())} if Trait.ZONES in schema.traits else {})))
+
+
+def _snapshot_version(schema: Schema) -> int:
+    return sum(cls.snapshot_version for cls in schema.attributes)
 
 
 def _converted_fields(codec: Codec) -> dict[str, list[str]]:
@@ -54,9 +59,9 @@ def marks_in(capabilities: bytes) -> dict[str, str]:
 
 
 @functools.lru_cache(maxsize=16)
-def _read(capabilities: bytes) -> tuple[dict[str, bytes], frozenset[str], dict[str, list[str]]]:
+def _read(capabilities: bytes) -> tuple[dict[str, bytes], frozenset[str], dict[str, list[str]], int]:
     found = cbor2.loads(zlib.decompress(capabilities))
-    return found["methods"], frozenset(found["names"]), found.get("converted", {})
+    return found["methods"], frozenset(found["names"]), found.get("converted", {}), found.get("snapshot_version", 0)
 
 
 def why_refused(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str:
@@ -70,31 +75,34 @@ def why_refused(schema: Schema, call: bytes, voters: Mapping[str, bytes]) -> str
 
 
 def _lacking(schema: Schema, call: bytes, decoded: list[Any], capabilities: bytes) -> str:
-    signatures, names, converted = _read(capabilities)
+    signatures, names, converted, snapshot_version = _read(capabilities)
     if (signature := signatures.get(decoded[0])) is None:
         return "lacks the method"
     if missing := lacking(names, call, schema.codec.initial_private):
         return f"lacks {missing}"
     method, args, kwargs = schema.decode(decoded)
-    if converted and (missing := _dropped_field(schema.codec, [args, kwargs], converted)):
+    reads_both = snapshot_version != _snapshot_version(schema)
+    if converted and (missing := _dropped_field(schema.codec, [args, kwargs], converted, reads_both=reads_both)):
         return f"lacks {missing}"
     return difference(method.encoded_signature, signature, args, kwargs, schema.codec)
 
 
-def _dropped_field(codec: Codec, arguments: list[Any], theirs: Mapping[str, list[str]]) -> str:
+def _dropped_field(codec: Codec, arguments: list[Any], theirs: Mapping[str, list[str]], *, reads_both: bool) -> str:
     """Return a field of a converted type that the arguments use, and that a voter lacks. Or return "".
 
     Say that `Parcel` gains `insured`, and only CA has that release. The converters of VA and IR may ignore the field,
     and the majority would lose it. A renamed field counts too, since their converters may ignore the new name.
+
+    Their converters may also raise, as `Parcel(**fields)` does, and both voters would stop. So even a field at its
+    default counts, unless the voter `reads_both` forms. A program declares that by changing its `snapshot_version`.
     """
     own, used = _converted_fields(codec), list[str]()
     grown = {name for name in own.keys() & theirs.keys() if set(own[name]) - set(theirs[name])}
 
     def check(value: Any) -> None:
         name = codec.forms[type(value)].name
-        used.extend(
-            f"{name}.{each}" for each in own[name] if each not in theirs[name] and not is_at_default(value, each)
-        )
+        lacked = (each for each in own[name] if each not in theirs[name])
+        used.extend(f"{name}.{each}" for each in lacked if not (reads_both and is_at_default(value, each)))
 
     checked = {
         kind: form._replace(check=check)

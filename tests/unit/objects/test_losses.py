@@ -352,17 +352,20 @@ def struct_parcel(**defaults):
     ],
 )
 def test_call_that_uses_a_new_field_of_a_converted_class_waits_for_all_voters(parcel, default, unused):
-    def schema_with(kind):
-        return schema_of(converting(kind, vars, lambda fields: kind(**fields)))
+    def schema_with(kind, snapshot_version=0):
+        cls = converting(kind, vars, lambda fields: kind(**fields))
+        cls.snapshot_version = snapshot_version
+        return schema_of(cls)
 
-    def refusal(value):
-        schema = schema_with(type(value))
+    def refusal(value, snapshot_version=1):
+        schema = schema_with(type(value), snapshot_version)
         return why_refused(schema, schema.methods["put"].encode(([value],), {})[0], voters)
 
     voters = {"VA": capabilities_of(schema_with(parcel(to="")))}
     grown, renamed = parcel(to="", insured=default), parcel(receiver="")
     assert "VA lacks Parcel.insured" in refusal(grown(to="ann", insured=500))
     assert not refusal(grown(to="ann", insured=unused))
+    assert "VA lacks Parcel.insured" in refusal(grown(to="ann", insured=unused), 0)  # VA's converter would raise
     assert "VA lacks Parcel.receiver" in refusal(renamed(receiver="ann"))
 
 
