@@ -8,7 +8,7 @@ until the additions are used.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from epaxos.errors import MachineError
 from epaxos.objects.encoding.decoder import StoredValue
@@ -16,6 +16,9 @@ from epaxos.objects.encoding.remarks import odd_extras_in, writeable_in
 from epaxos.objects.replicated import Replicated, options_of
 from epaxos.objects.schema import Schema
 from epaxos.objects.values import Codec, UnknownType
+
+MIGRATION_NAMES: Final = "+migrations"
+"""The remark (`encoding/remarks.py`) that has the `migration_names` of each object, by `Description.path`."""
 
 
 class Description(NamedTuple):
@@ -47,6 +50,14 @@ def type_name(codec: Codec, value: Any) -> str:
     return "" if value is None else type(value).__name__ if form is None else form.name
 
 
+def migration_names(cls: type[Replicated]) -> tuple[list[str], list[str]]:
+    """Return the names of a class's migrations, and the names of its bases' migrations that its list omits."""
+    listed, *of_bases = (
+        [getattr(each, "__name__", "<lambda>") for each in options_of(base).migrations] for base in cls.__mro__
+    )
+    return listed, sorted({name for names in of_bases for name in names}.difference(listed))
+
+
 class Loader:
     """Loads one snapshot. Its methods raise UnknownType for a difference, and MachineError about migrations."""
 
@@ -69,6 +80,8 @@ class Loader:
             outer, _, name = stored.path.rpartition(".")
             if (instance := self._instances.get(stored.path)) is not None:
                 self._fill(instance, stored, values[stored.path])
+                if MIGRATION_NAMES in remarks:
+                    _check_appended(type(instance), *remarks[MIGRATION_NAMES][stored.path])
                 value: object = instance
             else:
                 value = StoredValue("it is a replicated object in the snapshot", values[stored.path])
@@ -116,6 +129,26 @@ class Loader:
         for name in stored.initial.keys() - stored.attributes:
             vars(instance).pop(attribute_of(instance, name), None)
         vars(instance).update(loaded)
+
+
+def _check_appended(cls: type[Replicated], done: list[str], were_omitted: list[str]) -> None:
+    """Raise MachineError if the names in a snapshot show that a migration would be skipped, or run twice.
+
+    Migrations count by position. If a snapshot has had `[tidy]`, a subclass with `[to_cents]` would skip `to_cents`,
+    and `[to_cents, tidy]` would also repeat `tidy`. A new name alone is no fault, since functions get renamed.
+    """
+    listed, omitted = migration_names(cls)
+    left = {name for at, name in enumerate(done) if listed[at] != name and name.isidentifier()}
+    arrived = {name for at, name in enumerate(listed) if done[at : at + 1] != [name]}
+    misplaced = left & arrived.union(omitted)
+    if len(listed) == len(done):
+        misplaced |= set(omitted).difference(were_omitted)
+    if misplaced:
+        raise MachineError(
+            f"the migrations of {cls.__name__} move or omit {min(misplaced)}: they are [{', '.join(listed)}], and the "
+            f"snapshot has had [{', '.join(done)}]. Nothing is lost: list the snapshot's migrations first, and then "
+            "the new ones, including those of base classes"
+        )
 
 
 def _migrate(cls: type[Replicated], done: int, values: dict[str, Any]) -> bool:

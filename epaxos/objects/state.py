@@ -29,7 +29,7 @@ from epaxos.objects.encoding.dry_runs import DryRun
 from epaxos.objects.encoding.encoder import PyEncoder
 from epaxos.objects.encoding.remarks import Remarks
 from epaxos.objects.encoding.sharing import SharingCheck
-from epaxos.objects.migration import Description, Loader, attribute_of, type_name
+from epaxos.objects.migration import MIGRATION_NAMES, Description, Loader, attribute_of, migration_names, type_name
 from epaxos.objects.replicated import Replicated, options_of
 from epaxos.objects.schema import schema_of
 from epaxos.objects.values import VALUES_SINCE, UnknownType, encoder_of
@@ -226,7 +226,9 @@ class ObjectState(Generic[T]):
             frozen = FrozenChunks(list(self._legacy_chunks(parts[""])))
         else:
             descriptions = [self._describe(path, parts, encoded[path])._asdict() for path in parts]
-            first = self._codec.dumps([VALUES_SINCE, descriptions, self._schema.annotations | remarks.save(), extra])
+            names = {path: migration_names(type(part.instance)) for path, part in parts.items()}
+            annotations = self._schema.annotations | remarks.save() | {MIGRATION_NAMES: names}
+            first = self._codec.dumps([VALUES_SINCE, descriptions, annotations, extra])
             digests = cbor.dumps([sorted(_digests(encoded).items()), self._codec.digest(extra)])
             digest = hashlib.blake2b(digests, digest_size=16).digest()
             frozen = FrozenObject(first, chunks, digest, self._layouts(chunks), check)

@@ -364,6 +364,36 @@ class Counting(Euros):
         super().add(name, euros)
 
 
+def migrating(listed, of_base=""):
+    """Return a class whose migrations are named by these letters. Each appends its name to the attribute `ran`."""
+
+    def named(name):
+        def migration(state):
+            state["ran"] += name
+
+        migration.__name__ = name
+        return migration
+
+    base = release(ran=str, options={"migrations": map(named, of_base)})
+    return type("App", (base,), {}, migrations=map(named, listed))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "of_base"), [("a", "b", "a"), ("a", "bc", "a"), ("a", "a", "b"), ("a", "ba", ""), ("ab", "bc", "")]
+)
+def test_migrations_that_would_be_skipped_or_repeated_are_refused(old, new, of_base):
+    with pytest.raises(epaxos.MachineError, match="migrations of App move or omit"):
+        loaded(migrating(new, of_base), frozen(migrating(old)))
+    assert loaded(migrating(new, of_base), frozen(migrating(new, of_base))) == {"ran": ""}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "of_base"), [("a", "ab", "a"), ("a", "xb", ""), ("a", "aa", ""), ("aa", "xab", ""), ("", "b", "a")]
+)
+def test_migrations_may_be_renamed_and_appended(old, new, of_base):
+    assert loaded(migrating(new, of_base), frozen(migrating(old))) == {"ran": new[-1]}
+
+
 def use_bank(bank, rng):
     bank.add(rng.choice("abcdef"), rng.randrange(10))
     bank.everything()
