@@ -134,7 +134,7 @@ def _add_keys(value: Any, keys: list[bytes], codec: Codec) -> None:
             keys.append(b"")
     else:
         raise TypeError(
-            f"a key is a str, bytes, number, UUID, date, enum or a collection of them, not {type(value).__name__}"
+            f"a key is a str, bytes, int, float, UUID, date, enum or a collection of them, not {type(value).__name__}"
         )
 
 
