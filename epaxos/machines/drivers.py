@@ -3,6 +3,9 @@
 As in `guard.py`, the loss of acknowledged commands must stop the replica before a position is stored. This guard
 listens to the machine's statements, commits, rollbacks and reconnects. So it misses a write inside a
 procedure, and a deadlock or a failed COMMIT whose error the machine ignores.
+
+On PostgreSQL a failed statement aborts the transaction, so each SELECT of a query gets a savepoint. One around the
+whole query would lose writes: a session may flush the objects of earlier commands within the query.
 """
 
 from __future__ import annotations
@@ -16,7 +19,9 @@ from typing import Any, Final
 
 from epaxos.machines.connections import OwnConnections
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
+from epaxos.machines.postgres import connection_types, is_aborted
 
+_READ: Final = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
 _ROLLBACK: Final = re.compile(r"\s*ROLLBACK\b(?!.*\bTO\b)", re.IGNORECASE | re.DOTALL)
 _COMMIT: Final = re.compile(r"\s*COMMIT\b", re.IGNORECASE)
@@ -31,7 +36,11 @@ def driver_types() -> tuple[type, ...]:
     """Return the classes to watch, of the libraries that the program has imported."""
     names = [("pymysql.connections", "Connection")]
     if not getattr(sys.modules.get("sqlalchemy"), "__version__", "").startswith("1."):  # it has another interface
-        names += ("sqlalchemy.orm", "Session"), ("sqlalchemy.engine", "Connection")
+        names += (
+            ("sqlalchemy.orm", "Session"),
+            ("sqlalchemy.orm", "scoped_session"),
+            ("sqlalchemy.engine", "Connection"),
+        )
     return tuple(kind for module, name in names if (kind := getattr(sys.modules.get(module), name, None)))
 
 
@@ -45,8 +54,9 @@ def library_of(each: Any) -> str | None:
 class DriverGuard:
     """Watches the connections that `guarded_connections` names, or else the attributes that `commit` mentions."""
 
-    def __init__(self, machine: DurableStateMachine) -> None:
+    def __init__(self, machine: DurableStateMachine, warn: Callable[[str, str], object]) -> None:
         self._machine = machine
+        self._warn = warn
         self._watches: dict[Any, _Watch] = {}
         self._connections = OwnConnections(machine)
 
@@ -68,12 +78,18 @@ class DriverGuard:
                 watch.accept()
         finally:
             for watch in watches:
-                watch.method = ""
+                watch.end()
             self.check()
+        if method in ("apply", "load") and any(watch not in watches for watch in self._watches.values()):
+            self._warn(
+                "transaction_unguarded",
+                f"{type(self._machine).__name__}.{method} has opened a connection or session, so a rollback may lose "
+                "its writes unnoticed. Have `guarded_connections` open it if there is none, and return it",
+            )
 
     def check(self) -> None:
         """Watch any new connection. Raises LostTransaction if an old connection has lost commands."""
-        found = self._connections.find(driver_types())
+        found = dict.fromkeys(db for db in map(_unscoped, self._connections.find(driver_types())) if db is not None)
         for db, watch in self._watches.items():
             if watch.is_lost or (watch.has_accepted and db not in found):
                 raise watch.error()
@@ -95,6 +111,8 @@ class _Watch:
         self.has_accepted = False
         """True if an earlier command or snapshot has uncommitted writes."""
         self.is_lost = False
+        self._in_savepoint: Any = None
+        """The connection of psycopg on which a SELECT of a query is running, or has failed."""
         self.listeners = ExitStack()
         """Removes the listeners, which would otherwise pile up on a connection that the machine uses again."""
         if hasattr(db, "ping"):
@@ -121,6 +139,12 @@ class _Watch:
         is_unflushed = hasattr(db, "identity_map") and (db.new or db.deleted or any(map(db.is_modified, db.dirty)))
         self.has_accepted = self.method != "commit" and bool(self.has_accepted or self._has_written or is_unflushed)
 
+    def end(self) -> None:
+        """Note that the method has returned or raised. Undo a SELECT that has aborted the transaction."""
+        db, self._in_savepoint, self.method = self._in_savepoint, None, ""
+        if db is not None and is_aborted(db):
+            _attempt(db, "ROLLBACK TO epaxos_select; RELEASE epaxos_select")
+
     def error(self) -> LostTransaction:
         """Return the error that stops the replica."""
         return LostTransaction(
@@ -138,7 +162,7 @@ class _Watch:
         if self._on_commit not in list(connection.dispatch.commit):  # a session may be bound to one connection
             self._subscribe(connection, "commit", self._on_commit)
             self._subscribe(connection, "rollback", self._on_rollback)
-            self._subscribe(connection, "before_cursor_execute", self._before_statement)
+            self._subscribe(connection, "before_cursor_execute", self._before_execute)
             self._subscribe(connection, "after_cursor_execute", self._on_execute)
         is_mysql = connection.dialect.name in ("mysql", "mariadb") and not (connection.closed or connection.invalidated)
         if is_mysql and __name__ not in connection.info:  # `info` lasts as long as the driver's connection
@@ -175,8 +199,20 @@ class _Watch:
         text = sql if isinstance(sql, str) else sql[:100].decode("latin-1")
         self._on_statement(self._db, text, count, bool(self._db._result.description))
 
+    def _before_execute(self, connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
+        self._before_statement()
+        db = connection.connection.dbapi_connection
+        is_postgres = isinstance(db, connection_types())
+        if self.method == "query" and is_postgres and _READ.match(sql) and not db.autocommit:
+            self._in_savepoint = db
+            _attempt(db, "SAVEPOINT epaxos_select")
+
     def _on_execute(self, connection: Any, cursor: Any, sql: str, *_: Any) -> None:
-        self._on_statement(connection.connection.dbapi_connection, sql, cursor.rowcount, bool(cursor.description))
+        db = connection.connection.dbapi_connection
+        if db is self._in_savepoint and _READ.match(sql):
+            _attempt(db, "RELEASE epaxos_select")
+        self._in_savepoint = None
+        self._on_statement(db, sql, cursor.rowcount, bool(cursor.description))
 
     def _on_statement(self, db: Any, sql: str, count: int, has_rows: bool) -> None:
         if _ROLLBACK.match(sql):
@@ -189,10 +225,12 @@ class _Watch:
 
     def _on_commit(self, *_: Any) -> None:
         self._has_written = self.has_accepted = False
+        self._in_savepoint = None
 
     def _on_rollback(self, *_: Any) -> None:
         self.is_lost |= self.has_accepted
         self._has_written = False
+        self._in_savepoint = None  # the connection may go back to its pool
 
     def _on_session_rollback(self, _session: Any, transaction: Any) -> None:
         if transaction.parent is None:  # it drops unflushed objects, even if the session has no connection yet
@@ -202,10 +240,24 @@ class _Watch:
         self.is_lost |= self.has_accepted or (self._has_written and self.method in ("apply", "load"))
 
 
+def _unscoped(db: Any) -> Any:
+    """Return this thread's session of a `scoped_session`, or None. Return any other connection as it is.
+
+    Creating the session here would break a machine that creates it with arguments.
+    """
+    if not issubclass(type(db), getattr(sys.modules.get("sqlalchemy.orm"), "scoped_session", ())):
+        return db
+    return db() if not hasattr(db.registry, "scopefunc") and db.registry.has() else None
+
+
 def _lift_wait_timeout(db: Any) -> None:
     """Keep MySQL from closing the connection after eight idle hours: the next write would stop every replica."""
+    _attempt(db, "SET SESSION wait_timeout = 31536000")  # the maximum, a year
+
+
+def _attempt(db: Any, sql: str) -> None:
     with suppress(Exception), db.cursor() as cursor:  # a broken connection fails the machine's next statement too
-        cursor.execute("SET SESSION wait_timeout = 31536000")  # the maximum, a year
+        cursor.execute(sql)
 
 
 def _is_in_transaction(db: Any, has_rows: bool) -> bool:

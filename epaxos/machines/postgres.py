@@ -37,6 +37,11 @@ def connection_types() -> tuple[type, ...]:
     return tuple(kind for module, name in names if (kind := getattr(sys.modules.get(module), name, None)))
 
 
+def is_aborted(db: Any) -> bool:
+    """Return True if a statement has failed in the open transaction of a connection."""
+    return not db.closed and db.info.transaction_status == _ABORTED
+
+
 @contextmanager
 def _first_block(db: Any) -> Iterator[Any]:
     """As psycopg's outermost `db.transaction()`, without the commit. A savepoint would forbid `SET TRANSACTION`."""

@@ -204,11 +204,16 @@ class Orm(Plain):
     def add(self, n):
         self.run(f"INSERT INTO labels VALUES ({n}) ON CONFLICT DO NOTHING")
 
+    def read(self, sql):
+        self.run(sql)
+
     def apply(self, command):
         if command == b"rollback":
             self.db.rollback()
-        else:
+        elif command.isdigit():
             self.add(int(command))
+        else:
+            self.read(command.decode())
         return b""
 
     def commit(self, position):
@@ -228,6 +233,10 @@ class Savepoints(Orm):
         with suppress(self.sa.exc.IntegrityError), self.db.begin_nested():
             self.run(f"INSERT INTO labels VALUES ({n}) RETURNING n").all()
 
+    def read(self, sql):
+        with self.db.begin_nested():
+            self.run(sql)
+
 
 class CommitsAtOnce(Orm):
     def connect(self):
@@ -241,12 +250,30 @@ class Unflushed(Orm):
             self.db.info[n] = self.orm.registry().map_imperatively(type("Label", (), {}), table).class_
             self.db.add(self.db.info[n](n=n))
 
+    def read(self, sql):
+        self.db.flush()
+        self.run(sql)
+
 
 class SessionPerCommit(Orm):
     def commit(self, position):
         self.db.commit()
         self.db.close()
         self.db = self.orm.Session(self.db.bind)
+
+
+class Scoped(Orm):
+    def connect(self):
+        return self.orm.scoped_session(super().connect)
+
+
+class ScopedPerCommit(Scoped):
+    def commit(self, position):
+        self.db.commit()
+        self.db.remove()
+
+    def guarded_connections(self):
+        return [self.db()]
 
 
 class SessionsOnOneConnection(SessionPerCommit):
@@ -259,7 +286,18 @@ class SessionsOnOneConnection(SessionPerCommit):
 
 
 @pytest.mark.parametrize(
-    "style", [Orm, Core, Savepoints, CommitsAtOnce, Unflushed, SessionPerCommit, SessionsOnOneConnection]
+    "style",
+    [
+        Orm,
+        Core,
+        Savepoints,
+        CommitsAtOnce,
+        Unflushed,
+        SessionPerCommit,
+        SessionsOnOneConnection,
+        Scoped,
+        ScopedPerCommit,
+    ],
 )
 def test_sqlalchemy_stops_exactly_if_a_rollback_has_lost_a_write(engine, style):
     with closing(style(engine)) as machine:
@@ -276,14 +314,26 @@ def test_sqlalchemy_stops_exactly_if_a_rollback_has_lost_a_write(engine, style):
         assert machine.run("SELECT count(*) FROM labels").scalar() == 4 - has_stopped
 
 
+@pytest.mark.parametrize("style", [Orm, Core, Savepoints, CommitsAtOnce, Unflushed, Scoped, ScopedPerCommit])
+def test_a_failed_read_through_sqlalchemy_loses_no_write(engine, style):
+    with closing(style(engine)) as machine:
+        guard = guard_of(machine)
+        for commands in (FAILING, b"1", FAILING, READ, b"2"), (FAILING, FAILING, READ, b"3", FAILING):
+            for command in commands:
+                with suppress(machine.sa.exc.DataError):
+                    guard.apply(command, is_query=not command.isdigit())
+            guard.commit(b"position")
+        assert machine.run("SELECT count(*) FROM labels").scalar() == 3
+
+
 @pytest.mark.parametrize("engine", ["psycopg"], indirect=True)
-@pytest.mark.parametrize("is_scoped", [False, True])
-def test_a_session_in_an_attribute_is_watched_and_a_scoped_one_is_reported(engine, is_scoped):
-    with closing(Orm(engine)) as machine:
+@pytest.mark.parametrize("style", [Orm, Scoped, ScopedPerCommit])
+def test_a_session_in_an_attribute_is_watched_and_one_that_apply_opens_is_reported(engine, style):
+    with closing(style(engine)) as machine:
         machine.guarded_connections, events = lambda: None, []
-        if is_scoped:
-            machine.db = machine.orm.scoped_session(machine.connect)
         guard = HostedMachine(machine, None, lambda event, _: events.append(event)).guard
-        guard.start(b"")
-        assert guard.drivers.is_watching != is_scoped
-        assert events == ["transaction_unguarded"] * is_scoped
+        guard.start(machine.committed())
+        guard.commit(b"position")
+        guard.apply(b"1", is_query=False)
+        assert guard.drivers.is_watching
+        assert events == ["transaction_unguarded"] * (style is ScopedPerCommit)
