@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from epaxos._version import VERSION
-from epaxos.storage.directory import DataDirectory, mark_unusable
+from epaxos.storage.directory import DataDirectory
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Mounted
 from epaxos.storage.syncs import LOST_WRITES
@@ -32,7 +32,7 @@ class DirectoryVolume:
             store = WalStore.open(
                 directory.records,
                 map_bytes=map_bytes,
-                on_lost_writes=partial(mark_unusable, self._path, LOST_WRITES),
+                on_lost_writes=partial(directory.mark_unusable, LOST_WRITES),
                 before_use=directory.use_log,
             )
             try:

@@ -78,3 +78,22 @@ async def test_health_forbids_restarts_until_a_failed_write_is_repeated(world):
     obstacle.rmdir()
     await trio.sleep(11)
     await result(world, "health", "--without", second.name)
+
+
+@pytest.mark.parametrize("starts_on_old_copy", [False, True])
+def test_replica_leaves_a_volume_intact_that_is_mounted_after_its_start(starts_on_old_copy, config, tmp_path):
+    data, volume = tmp_path / "ca", tmp_path / "volume"
+    if starts_on_old_copy:
+        with epaxos.open_replica(config, "CA", data=data):
+            pass
+        shutil.copytree(data, volume)
+    with epaxos.open_replica(config, "CA", data=volume) as replica:
+        replica.propose(b"kept")
+    with epaxos.open_replica(config, "CA", data=data) as replica:
+        replica.propose(b"hidden")
+        data.rename(tmp_path / "hidden")
+        volume.rename(data)
+        failure = replica.status()["directory_failure"]
+    with epaxos.open_replica(config, "CA", data=data) as replica:
+        assert next(iter(replica.log())).payload == b"kept"
+    assert "mounted late" in failure
