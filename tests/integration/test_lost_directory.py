@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -97,3 +98,12 @@ def test_replica_leaves_a_volume_intact_that_is_mounted_after_its_start(starts_o
     with epaxos.open_replica(config, "CA", data=data) as replica:
         assert next(iter(replica.log())).payload == b"kept"
     assert "mounted late" in failure
+
+
+@pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="needs systemd-tmpfiles")
+def test_systemd_tmpfiles_spares_the_directory_of_a_running_replica(config, tmp_path):
+    (rules := tmp_path / "rules.conf").write_text(f"e {tmp_path} - - - 0\n")
+    with epaxos.open_replica(config, "CA", data=tmp_path / "ca") as replica:
+        subprocess.run(["systemd-tmpfiles", "--clean", rules], check=True, timeout=60)
+        assert not rules.exists()
+        assert not replica.status()["directory_failure"]
