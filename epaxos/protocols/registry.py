@@ -244,6 +244,13 @@ def _check_fields(spec: ProtocolSpec) -> None:
             raise _Unfit(f"{path} must define {' and '.join(sorted(missing))}")
 
 
+def load_built_in() -> None:
+    """Import the built-in protocols. By the time of a switch, a deploy may have removed or replaced their files."""
+    for spec in PROTOCOLS.values():
+        for path in (spec.protocol_class, spec.executor_class, spec.view_class):
+            resolve(path)
+
+
 def installed() -> dict[str, ProtocolSpec]:
     """Return all protocols that can run here, by name."""
     return {**PROTOCOLS, **{name: spec for name, spec in offered().items() if not isinstance(spec, str)}}
