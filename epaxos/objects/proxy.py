@@ -34,6 +34,7 @@ from epaxos.objects.supervision import Supervision
 from epaxos.objects.values import SCALARS
 from epaxos.observe.log import Log
 from epaxos.replica import Replica
+from epaxos.runtime import system
 from epaxos.runtime.bridge import Bridge
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.lease_shutdown import give_up_leases
@@ -163,6 +164,7 @@ def replicate(
             network=network,
             delays_us=delays_us,
         )
+        system.escape_unprintable()  # or a `print` in a write would end the call at some replicas only
         async with AsyncExitStack() as stack:
             try:
                 replica = await stack.enter_async_context(running)

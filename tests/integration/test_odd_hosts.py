@@ -1,10 +1,12 @@
 """A replica on a host whose installation changes, or whose locale is not UTF-8."""
 
+import io
 import subprocess
 import sys
 
 import pytest
 
+import epaxos
 from epaxos.bench.harness.ports import free_ports
 
 UNINSTALLED = """
@@ -28,3 +30,17 @@ def config(cluster_text, tmp_path):
 
 def test_protocol_switch_works_after_the_package_is_removed(config):
     subprocess.run([sys.executable, "-c", UNINSTALLED], cwd=config.parent, check=True, timeout=120)
+
+
+class Guests(epaxos.Replicated):
+    @epaxos.writes
+    def greet(self, name: str) -> None:
+        print(name, flush=True)
+
+
+@pytest.mark.parametrize(("encoding", "errors"), [("latin-1", "strict"), ("ascii", "surrogateescape")])
+def test_print_in_a_write_escapes_what_stdout_cannot_encode(encoding, errors, config, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(printed := io.BytesIO(), encoding, errors))
+    with epaxos.replicate(Guests, config, "CA", data=tmp_path / "ca") as guests:
+        guests.greet("Łukasz")
+    assert printed.getvalue().startswith(rb"\u0141ukasz")
