@@ -53,7 +53,7 @@ def _matters(finding: str, *, only_reads: bool) -> bool:
 def _hidden_key(directory: Path) -> str:
     """Describe the first key that a scan finds and a lookup does not. The verifier ignores the keys of branch pages."""
     with (
-        lmdb.open(os.fspath(directory), map_size=1, readonly=True, lock=False, create=False) as env,
+        lmdb.open(os.fsencode(directory), map_size=1, readonly=True, lock=False, create=False) as env,
         env.begin() as transaction,
     ):
         lookup = transaction.cursor()

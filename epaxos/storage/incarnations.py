@@ -101,7 +101,7 @@ def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
 def _can_be_opened(path: Path) -> bool:
     try:
         check_length(path)
-        lmdb.open(os.fspath(path), readonly=True, lock=False).close()
+        lmdb.open(os.fsencode(path), readonly=True, lock=False).close()
     except (StorageError, lmdb.Error):
         return False
     return True

@@ -33,7 +33,7 @@ def open_to_write(path: Path, map_bytes: int) -> lmdb.Environment:
                 stack.callback(link.unlink)
         # Only one thread reads often, so one spare read transaction is enough.
         return lmdb.open(
-            os.fspath(name), map_size=map_bytes, subdir=name is path, max_spare_txns=1, mode=PRIVATE_FOLDER
+            os.fsencode(name), map_size=map_bytes, subdir=name is path, max_spare_txns=1, mode=PRIVATE_FOLDER
         )
 
 

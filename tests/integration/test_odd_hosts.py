@@ -1,6 +1,7 @@
 """A replica on a host whose installation changes, or whose locale is not UTF-8."""
 
 import io
+import os
 import subprocess
 import sys
 
@@ -44,3 +45,10 @@ def test_print_in_a_write_escapes_what_stdout_cannot_encode(encoding, errors, co
     with epaxos.replicate(Guests, config, "CA", data=tmp_path / "ca") as guests:
         guests.greet("Łukasz")
     assert printed.getvalue().startswith(rb"\u0141ukasz")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such a name")
+def test_data_directory_may_have_a_name_that_the_locale_cannot_decode(config, tmp_path):
+    for count in 1, 2:
+        with epaxos.replicate(epaxos.ReplicatedCounter, config, "CA", data=tmp_path / os.fsdecode(b"\xe9")) as counter:
+            assert counter.add() == count
