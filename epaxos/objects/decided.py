@@ -63,12 +63,12 @@ class KeyClock:
 class Decided:
     """The time and the random numbers of one command. Nothing is computed until a method asks."""
 
-    __slots__ = ("header", "_clock", "_writes", "_now", "_draws")  # fmt: skip
+    __slots__ = ("header", "_clock", "writes", "_now", "_draws")  # fmt: skip
 
     def __init__(self, header: Header | None, clock: KeyClock, writes: bool) -> None:
         self.header = header
         self._clock = clock
-        self._writes = writes
+        self.writes = writes
         self._now: datetime | None = None
         self._draws = 0
 
@@ -80,7 +80,7 @@ class Decided:
         """
         if self._now is None:
             time_ms = self._clock.time_ms(header.time_ms, header.keys)
-            if self._writes:
+            if self.writes:
                 self._clock.advance(time_ms, header.keys)
             else:
                 self._clock.reads += 1

@@ -94,15 +94,17 @@ def _dropped_field(codec: Codec, arguments: list[Any], theirs: Mapping[str, list
     and the majority would lose it. A renamed field counts too, since their converters may ignore the new name.
 
     Their converters may also raise, as `Parcel(**fields)` does, and both voters would stop. So even a field at its
-    default counts, unless the voter `reads_both` forms. A program declares that by changing its `snapshot_version`.
+    default counts, unless the converter omits it, or a changed `snapshot_version` says that the voter `reads_both`.
     """
     own, used = _converted_fields(codec), list[str]()
     grown = {name for name in own.keys() & theirs.keys() if set(own[name]) - set(theirs[name])}
 
     def check(value: Any) -> None:
-        name = codec.forms[type(value)].name
+        form = codec.forms[type(value)]
+        name, (written,) = form.name, form.items(value)
+        is_readable = reads_both or (type(written) is dict and written.keys() <= set(theirs[name]))
         lacked = (each for each in own[name] if each not in theirs[name])
-        used.extend(f"{name}.{each}" for each in lacked if not (reads_both and is_at_default(value, each)))
+        used.extend(f"{name}.{each}" for each in lacked if not (is_readable and is_at_default(value, each)))
 
     checked = {
         kind: form._replace(check=check)

@@ -47,8 +47,8 @@ def _own(caller: Caller, call: bytes, signature: bytes, *, writes: bool) -> tupl
             raise Rejected("too_new", f"{at}, {schema.cls.__name__} has no marked method {name!r:.80}")
         if method.writes != writes:
             raise Rejected("too_new", f"{at}, {method} {'writes' if method.writes else 'only reads'}")
-        args: Any = tuple(schema.codec.restore(rest[0]))
-        kwargs: Any = dict(schema.codec.restore(rest[1])) if rest[1:] else {}
+        args: Any = tuple(schema.codec.restore_arguments(rest[0]))
+        kwargs: Any = dict(schema.codec.restore_arguments(rest[1])) if rest[1:] else {}
         if why := difference(signature, method.encoded_signature, args, kwargs, schema.codec):
             raise Rejected("too_new", f"{at}, {method} {why}")
         if rest[2:] and (why := unreadable(schema, method, rest[2])):

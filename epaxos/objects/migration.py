@@ -147,7 +147,7 @@ def _check_appended(cls: type[Replicated], done: list[str], were_omitted: list[s
         raise MachineError(
             f"the migrations of {cls.__name__} move or omit {min(misplaced)}: they are [{', '.join(listed)}], and the "
             f"snapshot has had [{', '.join(done)}]. Nothing is lost: list the snapshot's migrations first, and then "
-            "the new ones, including those of base classes"
+            "the new ones, including those of base classes. To replace a migration, give the new function its name"
         )
 
 

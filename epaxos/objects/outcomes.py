@@ -138,7 +138,18 @@ def result_of(codec: Codec, outcome: Any) -> Any:
     except (UnknownType, MemoryError):
         raise
     except Exception as failure:  # the TypeError or ValueError of a setter would say that nothing was proposed
-        raise RuntimeError(f"the call was applied, but its result cannot be decoded: {failure!r}") from failure
+        why = f"the call was applied, but its result cannot be decoded: {failure!r}"
+        raise with_result(RuntimeError, why, codec, outcome) from failure
+
+
+def with_result(kind: type[Exception], why: str, codec: Codec, outcome: Any) -> Exception:
+    """Return the error for a result that does not decode. It carries the data, which may be a queue's only copy."""
+    for each in codec, Codec(()):  # the second codec runs no setter of the program
+        with suppress(Exception):
+            error = kind(f"{why}. Do not repeat the call: the attribute `result` of this error has its data")
+            vars(error)["result"] = each.restore_any(outcome)
+            return error
+    return kind(why)
 
 
 def _rebuilt(codec: Codec, content: Any) -> Exception:

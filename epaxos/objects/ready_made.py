@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from datetime import datetime, timedelta
+from itertools import pairwise
 from typing import Any, Final
 
 from epaxos.objects.decided import RUNNING, now
@@ -60,9 +61,22 @@ class ReplicatedDict(Replicated):
         """Return all items, sorted by key. The order of their insertion differs between replicas."""
         try:
             keys = sorted(self._items)
+            # `sorted` leaves disjoint sets in the order of their insertion. A logged write may rely on that order.
+            running = RUNNING.get()
+            is_sorted = (running and running.writes) or all(first < second for first, second in pairwise(keys))
         except TypeError:
-            keys = sorted(self._items, key=repr)
-        return {key: self._items[key] for key in keys}
+            is_sorted = False
+        return {key: self._items[key] for key in (keys if is_sorted else sorted(self._items, key=_stable_repr))}
+
+
+def _stable_repr(key: Any) -> str:
+    """As `repr`, but with the items of each frozenset sorted, since their order differs between processes."""
+    if type(key) is frozenset and key:
+        return f"frozenset({{{', '.join(sorted(map(_stable_repr, key)))}}})"
+    text = repr(key)
+    for item in key if isinstance(key, tuple) else ():
+        text = text.replace(repr(item), _stable_repr(item))
+    return text
 
 
 class ReplicatedCounter(Replicated):

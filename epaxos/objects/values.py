@@ -159,6 +159,18 @@ class Codec:
         """
         return plain if type(plain) in SCALARS else self._restore(self._named, plain, is_lenient)
 
+    def restore_arguments(self, plain: Any) -> Any:
+        """As `restore`, for a worker's call. It also raises UnknownType for a field that a converter would drop."""
+        return self._restore(self._of_workers, plain)
+
+    @cached_property
+    def _of_workers(self) -> Forms:
+        return self._named | {
+            (CONVERTED, form.name): _dropping_nothing(kind, form)
+            for kind, form in self.forms.items()
+            if form.tag == CONVERTED and not form.is_standard and declared_fields(kind)
+        }
+
     def _restore(self, named: Forms, plain: Any, is_lenient: bool = False) -> Any:
         decoder = Decoder(named, self.dumps, is_lenient=is_lenient)
         value = decoder.restore(plain)
@@ -262,6 +274,26 @@ def _with_fallback(form: Form) -> Form:
         with suppress(Exception):
             return form.build(items)
         return fallback(items)
+
+    return form._replace(build=build)
+
+
+def _dropping_nothing(kind: type, form: Form) -> Form:
+    """Return a form that refuses a dict with all the keys that this release's converter writes, and with a new one.
+
+    A dict that also lacks a key may be an earlier form, which the converter reads. A private key may be a cache.
+    """
+    known = {*declared_fields(kind), *dir(kind)}
+
+    def build(items: list[Any]) -> Any:
+        value, given = form.build(items), items[0]
+        if type(given) is dict and (
+            new := {key for key in given.keys() - known if type(key) is str and key[:1] != "_"}
+        ):
+            (kept,) = form.items(value)
+            if type(kept) is dict and kept.keys() < given.keys() and (lost := new - kept.keys()):
+                raise UnknownType(f"the converter of {form.name} would drop {min(lost)!r}: finish the deploy first")
+        return value
 
     return form._replace(build=build)
 

@@ -3,6 +3,7 @@
 import decimal
 import functools
 import gc
+import itertools
 import operator
 import pickle
 import re
@@ -21,14 +22,16 @@ import pytest
 from sortedcontainers import SortedDict  # hypothesis depends on it
 
 import epaxos
+from epaxos.client.objects import _result
 from epaxos.engine.apply.applier import FrozenState
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.parts import chunks_of, plain_parts
 from epaxos.machines.hosted import HostedMachine
 from epaxos.objects import values
-from epaxos.objects.commands import Header, command_of
+from epaxos.objects.commands import Header, array_of, command_of
 from epaxos.objects.deploys import capabilities_of, why_refused
 from epaxos.objects.encoding.checks import BATCH_VALUES
+from epaxos.objects.handler import _own
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import error_of, raised, result_of
 from epaxos.objects.schema import schema_of
@@ -367,6 +370,72 @@ def test_call_that_uses_a_new_field_of_a_converted_class_waits_for_all_voters(pa
     assert not refusal(grown(to="ann", insured=unused))
     assert "VA lacks Parcel.insured" in refusal(grown(to="ann", insured=unused), 0)  # VA's converter would raise
     assert "VA lacks Parcel.receiver" in refusal(renamed(receiver="ann"))
+
+
+def tolerant_release(to_value=vars, **defaults):
+    """Return a class Parcel with these fields, and a schema whose converter ignores other fields."""
+    kind = dataclass_parcel(**defaults)
+    return kind, schema_of(converting(kind, to_value, lambda given: kind(*map((defaults | given).get, defaults))))
+
+
+def test_call_passes_if_its_converter_omits_the_unused_new_field():
+    voters = {"VA": capabilities_of(tolerant_release(to="")[1])}
+    kind, new = tolerant_release(lambda value: {name: x for name, x in vars(value).items() if x}, to="", insured=0)
+    assert not why_refused(new, new.methods["put"].encode((kind("ann"),), {})[0], voters)
+    assert why_refused(new, new.methods["put"].encode((kind("ann", 500),), {})[0], voters)
+
+
+def test_replica_rejects_the_call_of_a_worker_if_its_converter_would_drop_a_field():
+    def send(value, worker, replica):
+        caller, put = Mock(schema=replica, is_legacy=bool), worker.methods["put"]
+        return _own(caller, put.encode(([value],), {})[0], put.encoded_signature, writes=True)
+
+    (plain, old), (grown, new) = tolerant_release(to=""), tolerant_release(to="", insured=0)
+    with pytest.raises(epaxos.Rejected, match=r"too_new.*Parcel.*'insured'"):
+        send(grown("ann", 500), new, old)
+    assert send(plain("ann"), old, new) == send(grown("ann"), new, new)
+    assert send(changed(plain("ann"), _cache=1), old, old) == send(plain("ann"), old, old)
+    renamed = converting(plain, lambda value: {"for": value.to}, lambda given: plain(*given.values()))
+    assert b"ann" in send(plain("ann"), old, schema_of(renamed))[0]
+
+
+def test_error_carries_the_item_that_a_worker_has_taken_and_cannot_decode():
+    kind, schema = dataclass_parcel(to=""), schema_of(epaxos.ReplicatedQueue)
+    item = values.Codec([kind]).dumps((Decimal(7), kind("ann")))
+    with pytest.raises(epaxos.Unknown, match="take has run") as unknown:
+        _result(schema, schema.methods["take"], array_of([item]))
+    strict = dataclass_parcel(to=Kept(int))
+    with pytest.raises(RuntimeError, match="was applied") as failed:
+        result_of(values.Codec([strict]), cbor2.loads(item))
+    for error in unknown.value, failed.value:
+        price, parcel = pickle.loads(pickle.dumps(error)).result
+        assert (price, parcel.to) == (7, "ann")
+
+
+@pytest.mark.parametrize("others", [[], ["all"]])
+@pytest.mark.parametrize("key_of", [frozenset, lambda items: (1, frozenset(items))])
+def test_copy_of_a_dict_has_one_order_with_frozensets_as_keys(key_of, others):
+    orders = set()
+    for colliding in [0, 8], [8, 0]:
+        for keys in itertools.permutations([key_of(colliding), key_of([4]), *others]):
+            table = epaxos.ReplicatedDict()
+            for key in keys:
+                table.set(key, None)
+            orders.add(tuple(table.copy()))
+    assert len(orders) == 1
+
+
+def test_copy_within_a_write_keeps_the_order_that_old_logs_rely_on():
+    class Table(epaxos.ReplicatedDict):
+        @epaxos.writes
+        def fill(self):
+            for name in "ba":
+                self.set(frozenset(name), name)
+            return "".join(self.copy().values())
+
+    call = schema_of(Table).methods["fill"].encode((), {})[0]
+    reply = ObjectMachine(Table).apply(command_of([call], Header(1, bytes(16), [], is_legacy=False)))
+    assert cbor2.loads(reply) == ["ba"]
 
 
 def test_key_that_only_a_restarted_replica_would_find_fails_the_snapshot():
