@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 
 from epaxos._version import VERSION
-from epaxos.runtime import system
 from epaxos.storage.directory import DataDirectory
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import Mounted
@@ -29,7 +28,7 @@ class DirectoryVolume:
     @contextmanager
     def open(self, owner: Owner, *, map_bytes: int) -> Iterator[Mounted]:
         """As `Volume.open`; see `DataDirectory.open`."""
-        with DataDirectory.open(self._path, owner, release=VERSION) as directory, system.kept_from_cleaners(self._path):
+        with DataDirectory.open(self._path, owner, release=VERSION) as directory:
             store = WalStore.open(
                 directory.records,
                 map_bytes=map_bytes,

@@ -97,7 +97,7 @@ def test_replica_leaves_a_volume_intact_that_is_mounted_after_its_start(starts_o
         failure = replica.status()["directory_failure"]
     with epaxos.open_replica(config, "CA", data=data) as replica:
         assert next(iter(replica.log())).payload == b"kept"
-    assert "mounted late" in failure
+    assert "mounted late" in failure and "epaxos backup" in failure
 
 
 @pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="needs systemd-tmpfiles")

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
+from epaxos.backup import restore
 from epaxos.errors import StorageError
 from epaxos.runtime import system
 from epaxos.storage.directory import SCHEMA_VERSION, DataDirectory, looked_at
@@ -405,7 +406,8 @@ def test_a_forked_child_does_not_keep_the_directory_lock(tmp_path: Path, how: st
         assert parent.stdout.readline() == "done\n"
         parent.wait()
         opened(tmp_path).close()
-        parent.stdin.close()
+        with restore._locked(tmp_path):
+            parent.stdin.close()
 
 
 @pytest.mark.parametrize("changes", [{"members": ("VA", "CA")}, {"protocol": "raft"}, {"joined": True}])
