@@ -36,6 +36,8 @@ _ADVICE: Final = (
     "if answered calls would get another result, roll back, and raise its `version`. A harmless edit needs nothing, "
     "and neither does the refusal of a call that had stopped the replicas"
 )
+_SKIPS_ASSERTS: Final = not __debug__
+_ASSERTS_ADVICE: Final = "this replica skips `assert`, so set `-O` and PYTHONOPTIMIZE alike at all sites; otherwise, "
 _PAUSED_EVENT: Final = "method_paused"
 _NOT_COMPARED_EVENT: Final = "states_not_compared"
 
@@ -124,7 +126,8 @@ class Supervision:
             yield _CODE_EVENT, f"Python {own[2]} runs here, and Python {python} {where}: results may differ"
         elif revision == own[0] and (body != own[1] or reach[:1] not in ([], own[3:])):  # 0.4.0 hashes only the body
             what = "another body" if body != own[1] else "other helpers, validators or defaults"
-            yield _CODE_EVENT, f"{self._schema.logged[name]} has the same version and {what} {where}: {_ADVICE}"
+            advice = _ASSERTS_ADVICE + _ADVICE if _SKIPS_ASSERTS else _ADVICE
+            yield _CODE_EVENT, f"{self._schema.logged[name]} has the same version and {what} {where}: {advice}"
 
     def _log_version(self) -> None:
         """Warn once if the cluster has served for a while below the version that guards the data of an object."""
