@@ -19,7 +19,14 @@ import trio
 from epaxos.embedding.restart import RestartingDispatcher
 from epaxos.engine.snapshot.store import no_state
 from epaxos.errors import Refused, Rejected
-from epaxos.objects.commands import IGNORES_WARNINGS_SINCE, SEED_BYTES, Header, command_of, name_in
+from epaxos.objects.commands import (
+    ESCAPES_OUTPUT_SINCE,
+    IGNORES_WARNINGS_SINCE,
+    SEED_BYTES,
+    Header,
+    command_of,
+    name_in,
+)
 from epaxos.objects.deploys import why_refused
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.releases.handover import Handover
@@ -93,8 +100,9 @@ class Caller:
             raise Rejected("no_quorum", "no clocks of a majority are known: is a majority up? See `epaxos status`")
         signatures = self.schema.signatures(calls)
         marks = {name: self.schema.marks[name] for name in signatures} if names_revisions else {}
-        ignores_warnings = names_revisions and self.replica.cluster_version >= IGNORES_WARNINGS_SINCE
-        return Header(time_ms, self._seed(), keys, self.is_legacy(), signatures, marks, ignores_warnings)
+        version = self.replica.cluster_version if names_revisions else 0
+        flags = version >= IGNORES_WARNINGS_SINCE, version >= ESCAPES_OUTPUT_SINCE
+        return Header(time_ms, self._seed(), keys, self.is_legacy(), signatures, marks, *flags)
 
     def _seed(self) -> bytes:
         return next(self._seeds).to_bytes(SEED_BYTES)

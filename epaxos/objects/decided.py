@@ -122,6 +122,12 @@ def uuid() -> UUID:
     return UUID(int=running.draw(header), version=4)
 
 
+def escapes_output() -> bool:
+    """True within a write that has `Header.escapes_output`."""
+    running = RUNNING.get()
+    return running is not None and running.header is not None and running.header.escapes_output
+
+
 def _running(name: str, local: str) -> tuple[Decided, Header]:
     running = RUNNING.get()
     if running is not None and running.header is not None:

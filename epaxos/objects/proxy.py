@@ -22,6 +22,7 @@ from epaxos.membership.role import READ_REPLICA
 from epaxos.net.tcp import Network
 from epaxos.objects.call_coalescer import AsyncioCoalescer, TrioCoalescer, open_coalescer
 from epaxos.objects.caller import Caller
+from epaxos.objects.decided import escapes_output
 from epaxos.objects.handler import ObjectHandler
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method
@@ -164,7 +165,7 @@ def replicate(
             network=network,
             delays_us=delays_us,
         )
-        system.escape_unprintable()  # or a `print` in a write would end the call at some replicas only
+        system.escape_unprintable(escapes_output)  # or a `print` would end a write at some replicas only
         async with AsyncExitStack() as stack:
             try:
                 replica = await stack.enter_async_context(running)
