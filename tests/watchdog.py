@@ -68,13 +68,12 @@ class _Watch:
         self.used_s = 0.0
         self._looked_s = monotonic()
         self._times: dict[Path, tuple[float, float]] | None = None
-        self._ticks_left = TICKS // 5
-        """After the report, the test gets this many ticks to clean up."""
+        self._clean_up_s = max(limit_s / 5, 1)
+        """The test's own time after the report. `Hung` may then hit trio's loop, which breaks later runs."""
 
     def tick(self, _: int, frame: FrameType | None) -> None:
         if self.report:
-            self._ticks_left -= 1
-            if self._ticks_left <= 0:
+            if self._count() >= self._limit_s + self._clean_up_s:
                 for pid in _children(os.getpid()):  # `Popen.__exit__` would wait for them
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
