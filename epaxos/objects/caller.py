@@ -19,14 +19,7 @@ import trio
 from epaxos.embedding.restart import RestartingDispatcher
 from epaxos.engine.snapshot.store import no_state
 from epaxos.errors import Refused, Rejected
-from epaxos.objects.commands import (
-    ESCAPES_OUTPUT_SINCE,
-    IGNORES_WARNINGS_SINCE,
-    SEED_BYTES,
-    Header,
-    command_of,
-    name_in,
-)
+from epaxos.objects.commands import IGNORES_WARNINGS_SINCE, SEED_BYTES, VERSION_SINCE, Header, command_of, name_in
 from epaxos.objects.deploys import why_refused
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.releases.handover import Handover
@@ -101,8 +94,8 @@ class Caller:
         signatures = self.schema.signatures(calls)
         marks = {name: self.schema.marks[name] for name in signatures} if names_revisions else {}
         version = self.replica.cluster_version if names_revisions else 0
-        flags = version >= IGNORES_WARNINGS_SINCE, version >= ESCAPES_OUTPUT_SINCE
-        return Header(time_ms, self._seed(), keys, self.is_legacy(), signatures, marks, *flags)
+        rules = version >= IGNORES_WARNINGS_SINCE, version if version >= VERSION_SINCE else 0
+        return Header(time_ms, self._seed(), keys, self.is_legacy(), signatures, marks, *rules)
 
     def _seed(self) -> bytes:
         return next(self._seeds).to_bytes(SEED_BYTES)

@@ -22,8 +22,8 @@ from epaxos.accel import quick
 SEED_BYTES: Final = 16
 IGNORES_WARNINGS_SINCE: Final = 8
 """The cluster version from which on a write has `Header.ignores_warnings`."""
-ESCAPES_OUTPUT_SINCE: Final = 9
-"""The cluster version from which on a write has `Header.escapes_output`."""
+VERSION_SINCE: Final = 9
+"""The cluster version from which on a write has `Header.version`."""
 _TWO_ITEMS: Final = 0x82
 _EMPTY_TEXT: Final = 0x60
 _SHORT_TEXTS: Final = 24
@@ -48,8 +48,8 @@ class Header(NamedTuple):
     """The proposer's mark of each of those methods. Without any it is left out, since 0.3.0 would refuse it."""
     ignores_warnings: bool = False
     """True if no filter may turn a warning within the write into its result. If False it is left out, for 0.7.0."""
-    escapes_output: bool = False
-    """True if `print` within the write escapes what stdout cannot encode. If False it is left out, for 0.8.0."""
+    version: int = 0
+    """The cluster version at the proposal, whose rules every replay follows. If 0 it is left out, for 0.8.0."""
 
 
 class LegacyCall(bytes):
@@ -75,7 +75,7 @@ def command_of(calls: Sequence[bytes], header: Header) -> bytes:
     """Return the command of encoded calls."""
     if LegacyCall in map(type, calls) and not header.is_legacy:
         calls = [getattr(call, "present", call) for call in calls]
-    fields = header[: 8 if header.escapes_output else 7 if header.ignores_warnings else 6 if header.marks else 5]
+    fields = header[: 8 if header.version else 7 if header.ignores_warnings else 6 if header.marks else 5]
     return array_of([with_fourth(calls[0], fields), *calls[1:]])
 
 

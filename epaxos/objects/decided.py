@@ -122,10 +122,10 @@ def uuid() -> UUID:
     return UUID(int=running.draw(header), version=4)
 
 
-def escapes_output() -> bool:
-    """True within a write that has `Header.escapes_output`."""
+def is_write_since(version: int) -> bool:
+    """True within a write whose `Header.version` is at least `version`."""
     running = RUNNING.get()
-    return running is not None and running.header is not None and running.header.escapes_output
+    return running is not None and running.header is not None and running.header.version >= version
 
 
 def _running(name: str, local: str) -> tuple[Decided, Header]:

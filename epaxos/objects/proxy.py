@@ -22,7 +22,7 @@ from epaxos.membership.role import READ_REPLICA
 from epaxos.net.tcp import Network
 from epaxos.objects.call_coalescer import AsyncioCoalescer, TrioCoalescer, open_coalescer
 from epaxos.objects.caller import Caller
-from epaxos.objects.decided import escapes_output
+from epaxos.objects.decided import is_write_since
 from epaxos.objects.handler import ObjectHandler
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method
@@ -165,7 +165,7 @@ def replicate(
             network=network,
             delays_us=delays_us,
         )
-        system.escape_unprintable(escapes_output)  # or a `print` would end a write at some replicas only
+        system.escape_unprintable(lambda: is_write_since(9))  # or a `print` would end a write at some replicas only
         async with AsyncExitStack() as stack:
             try:
                 replica = await stack.enter_async_context(running)

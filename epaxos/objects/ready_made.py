@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Any, Final
 
-from epaxos.objects.decided import RUNNING, now
+from epaxos.objects.decided import RUNNING, is_write_since, now
 from epaxos.objects.replicated import Replicated, reads, writes
 
 TTL_MAX_S: Final = 10**10
@@ -61,9 +61,10 @@ class ReplicatedDict(Replicated):
         """Return all items, sorted by key. The order of their insertion differs between replicas."""
         try:
             keys = sorted(self._items)
-            # `sorted` leaves disjoint sets in the order of their insertion. A logged write may rely on that order.
+            # `sorted` leaves disjoint sets in the order of their insertion. An old write may rely on that order.
             running = RUNNING.get()
-            is_sorted = (running and running.writes) or all(first < second for first, second in pairwise(keys))
+            is_old_write = running and running.writes and not is_write_since(9)
+            is_sorted = is_old_write or all(first < second for first, second in pairwise(keys))
         except TypeError:
             is_sorted = False
         return {key: self._items[key] for key in (keys if is_sorted else sorted(self._items, key=_stable_repr))}

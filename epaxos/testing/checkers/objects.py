@@ -18,6 +18,7 @@ from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method
 from epaxos.objects.outcomes import result_of
 from epaxos.objects.schema import schema_of
+from epaxos.storage.identity import NEWEST_VERSION
 
 _BEGAN_MS: Final = 1_800_000_000_000
 _STEP_MS: Final = (-2_000, 10_000)
@@ -86,7 +87,7 @@ def record(cls: Callable[[], Any], calls: Callable[[Any, Random], object], seed:
     def add(method: Method, /, *args: Any, **kwargs: Any) -> Any:
         call, keys = method.encode(args, kwargs)
         header = Header(next(times_ms), chance.randbytes(SEED_BYTES), keys, False, schema.signatures([call]))
-        command = command_of([call], header)
+        command = command_of([call], header._replace(version=NEWEST_VERSION))
         arguments = [*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())]
         recorded.append(Recorded(command, keys, method.writes, method.name, f"{method.name}({', '.join(arguments)})"))
         with suppress(Exception):

@@ -425,7 +425,8 @@ def test_copy_of_a_dict_has_one_order_with_frozensets_as_keys(key_of, others):
     assert len(orders) == 1
 
 
-def test_copy_within_a_write_keeps_the_order_that_old_logs_rely_on():
+@pytest.mark.parametrize(("version", "order"), [(0, "ba"), (9, "ab")])
+def test_copy_within_a_write_sorts_frozensets_except_in_old_logs(version, order):
     class Table(epaxos.ReplicatedDict):
         @epaxos.writes
         def fill(self):
@@ -434,8 +435,8 @@ def test_copy_within_a_write_keeps_the_order_that_old_logs_rely_on():
             return "".join(self.copy().values())
 
     call = schema_of(Table).methods["fill"].encode((), {})[0]
-    reply = ObjectMachine(Table).apply(command_of([call], Header(1, bytes(16), [], is_legacy=False)))
-    assert cbor2.loads(reply) == ["ba"]
+    reply = ObjectMachine(Table).apply(command_of([call], Header(1, bytes(16), [], is_legacy=False, version=version)))
+    assert cbor2.loads(reply) == [order]
 
 
 def test_key_that_only_a_restarted_replica_would_find_fails_the_snapshot():
