@@ -397,7 +397,10 @@ cdef class Parser:
             if step != DONE:
                 return step
             if size > self.bulk_limit or next_ + size + 2 - self.begin > self.command_limit:
-                self.oversized = pure.oversized(size, self.limits)
+                name, place = b"", <Place *>self.places.data
+                if self.places.size:
+                    name = PyBytes_FromStringAndSize(<const char *>self.start + self.begin + place.at, place.size)
+                self.oversized = pure.oversized(name, size, self.limits)
                 self.args_left = self.announced - self.places.size // sizeof(Place) - 1
                 self.bytes_left = size + 2
                 self.at = next_

@@ -200,6 +200,7 @@ LONG_WATCH = "watch " + "k" * 101
 REFUSED_WATCHES = {
     "keys": "watch " + " ".join(map(str, range(MAX_WATCHED + 1))),
     "key_bytes": LONG_WATCH,
+    "too_large_to_parse": "WATCH a " + "k" * (1 << 20),
     "between_others": f"watch a; {LONG_WATCH}; watch b",
     "before_another": f"{LONG_WATCH}; watch b",
     "database": "select 1; watch a; select 0",

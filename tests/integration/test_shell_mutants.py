@@ -304,8 +304,14 @@ MUTANTS = {
     "exec-ignores-a-refused-watch": (
         "gateway_transactions after_refused_watch",
         "kv.server.transaction",
-        '_says(item, b"watch") and not self.is_open',
+        "is_watch and not self.is_open",
         "False",
+    ),
+    "a-late-volume-is-overwritten": (
+        "lost_directory mounted_after",
+        "storage.directory",
+        "if self._is_covered():",
+        "if False:",
     ),
     "a-minority-has-everything": ("restore old_copies", "backup.recover", "smallest > last.n", "smallest >= last.n"),
     "salvaged-after-the-stop": ("backup after_a_committed_stop", "backup.recover", "if ends:", "if False:"),

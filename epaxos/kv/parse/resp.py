@@ -52,13 +52,13 @@ def broken(why: bytes) -> Broken:
     return Broken(replies.error(b"ERR Protocol error: " + why))
 
 
-def oversized(size: int, limits: ParseLimits) -> Refused:
+def oversized(name: bytes, size: int, limits: ParseLimits) -> Refused:
     """Return the reply to a command that a word of `size` bytes makes too large."""
     if size > bulk_bytes(limits):
         detail = f"a value of {size} bytes, {limits.value_bytes} are allowed"
     else:
         detail = f"a command of more than {command_bytes(limits)} bytes on the wire"
-    return Refused(replies.failure(Rejected("too_large", detail)), fatal=True)
+    return Refused(replies.failure(Rejected("too_large", detail)), fatal=True, is_watch=name.lower() == b"watch")
 
 
 def halts(outcome: Command | Item) -> bool:
@@ -202,7 +202,7 @@ class PyParser:
                 return bulk
             size, at = bulk
             if size > bulk_bytes(limits) or at + size + 2 - begin > command_bytes(limits):
-                self._oversized = oversized(size, limits)
+                self._oversized = oversized(self._args[0] if self._args else b"", size, limits)
                 self._args_left, self._bytes_left, self._at = self._announced - len(self._args) - 1, size + 2, at
                 return None
             if at + size + 2 > len(self._buffer):

@@ -164,7 +164,8 @@ class Transactions:
 
         Programs for Redis often ignore the reply to WATCH, and their EXEC would overwrite the writes of other clients.
         """
-        if _says(item, b"watch") and not self.is_open:
+        is_watch = item.is_watch if isinstance(item, Refused) else _says(item, b"watch")
+        if is_watch and not self.is_open:
             self._watch_failed = True
 
     # -- the verbs
