@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from epaxos.objects.decided import RUNNING, is_write_since, now
+from epaxos.objects.encoding.converted import declared_fields
 from epaxos.objects.replicated import Replicated, reads, writes
 
 TTL_MAX_S: Final = 10**10
@@ -59,15 +60,17 @@ class ReplicatedDict(Replicated):
     @reads
     def copy(self) -> dict[Any, Any]:
         """Return all items, sorted by key. The order of their insertion differs between replicas."""
+        running = RUNNING.get()
+        is_old_write = running and running.writes and not is_write_since(9)  # it must have the result of 0.8.0
         try:
             keys = sorted(self._items)
-            # `sorted` leaves disjoint sets in the order of their insertion. An old write may rely on that order.
-            running = RUNNING.get()
-            is_old_write = running and running.writes and not is_write_since(9)
+            # `sorted` leaves disjoint sets in the order of their insertion.
             is_sorted = is_old_write or all(first < second for first, second in pairwise(keys))
         except TypeError:
             is_sorted = False
-        return {key: self._items[key] for key in (keys if is_sorted else sorted(self._items, key=_stable_repr))}
+        if not is_sorted:
+            keys = sorted(self._items, key=repr if is_old_write else _stable_repr)
+        return {key: self._items[key] for key in keys}
 
 
 def _stable_repr(key: Any) -> str:
@@ -75,7 +78,7 @@ def _stable_repr(key: Any) -> str:
     if type(key) is frozenset and key:
         return f"frozenset({{{', '.join(sorted(map(_stable_repr, key)))}}})"
     text = repr(key)
-    for item in key if isinstance(key, tuple) else ():
+    for item in key if isinstance(key, tuple) else [getattr(key, name, None) for name in declared_fields(type(key))]:
         text = text.replace(repr(item), _stable_repr(item))
     return text
 

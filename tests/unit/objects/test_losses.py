@@ -412,8 +412,13 @@ def test_error_carries_the_item_that_a_worker_has_taken_and_cannot_decode():
         assert (price, parcel.to) == (7, "ann")
 
 
+@dataclass(frozen=True, order=True)
+class Team:
+    members: frozenset
+
+
 @pytest.mark.parametrize("others", [[], ["all"]])
-@pytest.mark.parametrize("key_of", [frozenset, lambda items: (1, frozenset(items))])
+@pytest.mark.parametrize("key_of", [frozenset, lambda each: (1, frozenset(each)), lambda each: Team(frozenset(each))])
 def test_copy_of_a_dict_has_one_order_with_frozensets_as_keys(key_of, others):
     orders = set()
     for colliding in [0, 8], [8, 0]:
@@ -425,13 +430,16 @@ def test_copy_of_a_dict_has_one_order_with_frozensets_as_keys(key_of, others):
     assert len(orders) == 1
 
 
+@pytest.mark.parametrize("others", [[], ["all"]])
 @pytest.mark.parametrize(("version", "order"), [(0, "ba"), (9, "ab")])
-def test_copy_within_a_write_sorts_frozensets_except_in_old_logs(version, order):
+def test_copy_within_a_write_sorts_frozensets_except_in_old_logs(version, order, others):
     class Table(epaxos.ReplicatedDict):
         @epaxos.writes
         def fill(self):
-            for name in "ba":
-                self.set(frozenset(name), name)
+            self.set(frozenset({15}), "b")
+            self.set(frozenset({2, 11}), "a")
+            for key in others:
+                self.set(key, "")
             return "".join(self.copy().values())
 
     call = schema_of(Table).methods["fill"].encode((), {})[0]
