@@ -1,4 +1,4 @@
-"""As `byte_replica`, but the load runs in a session, which a program can take over from any replica."""
+"""As `ticket_replica`, but the load runs in a session, which a program can take over from any replica."""
 
 import secrets
 import sys
@@ -6,7 +6,7 @@ import threading
 import time
 
 import epaxos
-from tests.compat.byte_replica import Tickets
+from tests.compat.ticket_replica import Tickets
 
 
 def insist(call):

@@ -1,4 +1,4 @@
-"""Replicas of a byte machine or a plain log go from the last release to this one, one at a time."""
+"""Embedded replicas of each kind go from the last release to this one, one at a time."""
 
 import shutil
 from ast import literal_eval
@@ -10,6 +10,7 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.storage.identity import NEWEST_VERSION
 from tests.compat.evaluating import Replica
 from tests.compat.releases import RELEASES, ROOT
+from tests.compat.ticket_replica import KINDS
 
 pytestmark = pytest.mark.e2e
 
@@ -18,7 +19,7 @@ LAST = RELEASES[-1]
 CHECKPOINTS = "replica.status()['checkpoints']"
 
 
-@pytest.mark.parametrize("kind", ["Tickets", "StoredTickets"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind, tmp_path, cluster_text):
     if not LAST.in_history:
         pytest.skip(f"the history here does not reach back to {LAST.version}: `git fetch --unshallow` gets it")
@@ -36,7 +37,7 @@ def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind
         answers.update(literal_eval(replica("has_ended.set() or load.join() or answers")))
 
     with ExitStack() as stack:
-        replicas = {name: Replica(stack, tmp_path, name, released, "byte_replica", kind) for name in NAMES}
+        replicas = {name: Replica(stack, tmp_path, name, released, "ticket_replica", kind) for name in NAMES}
         for replica in replicas.values():
             replica.until(f"replica.cluster_version == {LAST.schema}")
         for source in (ROOT, released, ROOT):
@@ -44,7 +45,7 @@ def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind
                 serve_and_compare()
                 end_load(replicas[name])
                 replicas[name].stop()
-                replicas[name] = Replica(stack, tmp_path, name, source, "byte_replica", kind)
+                replicas[name] = Replica(stack, tmp_path, name, source, "ticket_replica", kind)
                 assert replicas[name]("replica.cluster_version") == str(LAST.schema)
         replicas["CA"].until("replica.finish_upgrade() == ''")
         for replica in replicas.values():
@@ -52,8 +53,8 @@ def test_no_acknowledged_command_is_lost_or_moved_on_the_way_up_back_and_up(kind
         serve_and_compare()
         for replica in replicas.values():
             end_load(replica)
-        (state,) = {replica("replica.read(b'?').decode()") for replica in replicas.values()}
-    given = literal_eval(state).split()
+        (state,) = {replica("listed()") for replica in replicas.values()}
+    given = literal_eval(state)
     assert len(set(given)) == len(given) and all(given[number - 1] == ticket for ticket, number in answers.items())
     assert len(answers) > 100
     assert not any("states_differ" in (tmp_path / f"{name}.log").read_text() for name in NAMES)
