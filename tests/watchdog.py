@@ -66,12 +66,22 @@ class _Watch:
         self.report = ""
         self._limit_s = limit_s
         self.used_s = 0.0
+        self._is_looking = False
         self._looked_s = monotonic()
         self._times: dict[Path, tuple[float, float]] | None = None
         self._clean_up_s = max(limit_s / 5, 1)
         """The test's own time after the report. `Hung` may then hit trio's loop, which breaks later runs."""
 
     def tick(self, _: int, frame: FrameType | None) -> None:
+        """On a busy machine a look can outlast a tick. Nested looks would pile up, and count the same time twice."""
+        if not self._is_looking:
+            self._is_looking = True
+            try:
+                self._look(frame)
+            finally:
+                self._is_looking = False
+
+    def _look(self, frame: FrameType | None) -> None:
         if self.report:
             if self._count() >= self._limit_s + self._clean_up_s:
                 for pid in _children(os.getpid()):  # `Popen.__exit__` would wait for them

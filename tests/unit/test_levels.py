@@ -81,6 +81,7 @@ def test_a_task(): trio.run(answer)
 async def pings():
     while True: await trio.sleep(1)
 def test_virtual_time(): trio.run(pings, clock=trio.testing.MockClock(autojump_threshold=0))
+@pytest.mark.slow  # so it has the long limit
 def test_the_next_one(): trio.run(trio.sleep, 0)
 """
 
@@ -92,7 +93,7 @@ def test_a_test_that_hangs_fails_and_names_where_it_waited(tmp_path, repository)
     environment.pop("COVERAGE_PROCESS_START", None)  # the watchdog leaves a traced test alone
     line = [sys.executable, "-m", "pytest", "-p", "tests.conftest"]
     done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WITHIN_S)
-    assert "5 failed, 1 passed" in done.stdout
+    assert "5 failed, 1 passed" in done.stdout, done.stdout
     for place in ("in test_a_thread", ": sleep 900", "in test_a_loop", "in answer", "in pings"):
         assert place in done.stdout
 
