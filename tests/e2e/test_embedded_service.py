@@ -144,10 +144,13 @@ async def test_the_service_deploys_its_second_version_and_states_each_payment_on
 
 @pytest.mark.trio
 async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_health(service, folder):
+    # On a slow machine a periodic checkpoint would come first, and leave nothing to replay, or stop CA as diverged.
+    program = folder / "service.py"
+    program.write_text(program.read_text() + "from epaxos.shell import comparison\ncomparison.COMPARE_S *= 1000\n")
     await service.start(*SITES)
     assert await service.ask("CA", "alice?amount=100") == 100
     await service.all_state("alice", [100])
-    shutil.copy(program := folder / "service.py", folder / "service_1.py")
+    shutil.copy(program, folder / "service_1.py")
     program.write_text(program.read_text().replace("    return amount\n", "    return amount - 1\n"))
     assert b"machine_version" in (await service.check()).stderr
     await service.kill("CA")
