@@ -130,9 +130,18 @@ def test_a_short_demo_measures_every_site_and_leaves_nothing(matrix: Path) -> No
         assert not any(site[name] for name in ("rejected", "unknown", "other", "unsent")), site["reasons"]
         # Commits are timed in the replica, a batch at a time, and executions by the clients: neither bounds the other.
         assert site["optimum_us"] <= min(site["commit_p50_us"], site["execute_p50_us"]), "nothing outruns its links"
-        assert site["cold_fast_share"] > 0.9, "only a cold command in one batch with a hot one may go the slow way"
+        assert site["cold_fast_share"] > 0
     assert replicas(matrix.parent) == []
     assert list(matrix.parent.iterdir()) == [matrix]
+
+
+def test_a_demo_without_conflicts_takes_the_fast_path(matrix: Path) -> None:
+    """With conflicts, the share depends on the machine: a replica that has waited for a CPU puts all queued commands
+    into one batch, and one hot command sends that batch down the slow path."""
+    words, env = [*command(matrix, 3), "--conflict", "0"], os.environ | {"TMPDIR": str(matrix.parent)}
+    demo = subprocess.run(words, capture_output=True, text=True, env=env, check=False)
+    assert demo.returncode == 0, demo.stdout
+    assert min(site["cold_fast_share"] for site in json.loads(demo.stdout)["sites"]) > 0.9
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
