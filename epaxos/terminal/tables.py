@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -34,6 +35,24 @@ def render(columns: Sequence[Column], rows: Sequence[Sequence[str]], *, foot: Se
     if foot:
         lines += [rule, *(_line(columns, widths, cells) for cells in foot)]
     return "\n".join(lines)
+
+
+def folded(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int | None, *, keys: int = 1) -> str:
+    """Return the table in parts of at most `width` characters, one below the other. Without a width it stays whole.
+
+    Each part repeats the first `keys` columns, and has at least one more. A column whose title begins with an empty
+    line shares the heading of the column before it, and stays in that column's part.
+    """
+
+    def part(start: int, stop: int) -> str:
+        return render([*columns[:keys], *columns[start:stop]], [[*row[:keys], *row[start:stop]] for row in rows])
+
+    breaks = [at for at in range(keys + 1, len(columns)) if not columns[at].title.startswith("\n")]
+    starts = [keys]
+    for at, stop in pairwise([*breaks, len(columns)]):
+        if width is not None and max(map(len, part(starts[-1], stop).splitlines())) > width:
+            starts.append(at)
+    return "\n\n".join(part(start, stop) for start, stop in pairwise([*starts, len(columns)]))
 
 
 def ms(us: float | None) -> str:
