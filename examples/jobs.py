@@ -29,7 +29,12 @@ class Jobs(epaxos.VersionedMachine):
         """Number -> job and worker. The job of a dead worker stays here: it may have begun, so people decide."""
 
     def apply(self, command: bytes) -> bytes:
-        verb, _, what = command.decode().partition(" ")
+        try:
+            verb, _, what = command.decode().partition(" ")
+        except UnicodeDecodeError:
+            raise epaxos.Refused("a command is UTF-8") from None
+        if verb != "list" and not (verb in ("put", "take", "done") and what):
+            raise epaxos.Refused("expected `put JOB`, `take WORKER`, `done NUMBER` or `list`")
         if verb == "put":
             self.waiting.append(what)
         elif verb == "take" and self.waiting:

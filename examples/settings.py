@@ -8,6 +8,7 @@ python settings.py IR watch              # after a restart it continues where it
 import json
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -22,11 +23,14 @@ class Settings(epaxos.VersionedMachine):
         self.values: dict[str, str] = {}
 
     def apply(self, command: bytes) -> bytes:
-        verb, key, *value = command.decode().split(" ", 2)
-        before = self.values.get(key, "")
-        if verb == "set":
-            self.values[key] = value[0]
-        return before.encode()
+        with suppress(UnicodeDecodeError):
+            match command.decode().split(" ", 2):
+                case ["get", key]:
+                    return self.values.get(key, "").encode()
+                case ["set", key, value]:
+                    before, self.values[key] = self.values.get(key, ""), value
+                    return before.encode()
+        raise epaxos.Refused("expected `set KEY VALUE` or `get KEY`, in UTF-8")
 
     def save(self) -> Iterable[bytes]:
         return [json.dumps(self.values, sort_keys=True).encode()]
@@ -53,9 +57,9 @@ class Position:
 async def watch(replica: epaxos.Replica, position: Position) -> None:
     """Print every change, in the order in which they took effect. After a crash the last one may appear again."""
     async for entry in replica.log(after=position.cursor):
-        verb, key, *value = entry.payload.decode().split(" ", 2)
-        if verb == "set":
-            print(key, "is now", *value, flush=True)
+        if entry.payload.startswith(b"set ") and not entry.refused:
+            _, key, value = entry.payload.decode().split(" ", 2)
+            print(key, "is now", value, flush=True)
         position.keep(entry.cursor)
 
 
@@ -64,7 +68,8 @@ async def main(name: str, verb: str, *words: str) -> None:
     async with epaxos.open_replica(config, name, Settings, data=name) as replica:
         if verb == "watch":
             await watch(replica, Position(Path(f"{name}.position")))
-        key, command = words[0].encode(), " ".join((verb, *words)).encode()
+        command = " ".join((verb, *words)).encode()
+        key = command.split(b" ")[1]  # as `apply` finds it, even if the first word has a space
         if verb == "set":
             print("it was", (await replica.propose(command, writes=[key])).decode() or "not set", flush=True)
         else:

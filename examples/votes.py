@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from random import Random
 
 import epaxos
@@ -15,11 +16,14 @@ class Votes(epaxos.VersionedMachine):
         self.choice_of: dict[str, str] = {}
 
     def apply(self, command: bytes) -> bytes:
-        verb, name, *choice = command.decode().split()
-        if verb == "vote":
-            self.choice_of[name] = choice[0]
-            return b"counted"
-        return str(list(self.choice_of.values()).count(name)).encode()
+        with suppress(UnicodeDecodeError):
+            match command.decode().split():
+                case ["vote", voter, choice]:
+                    self.choice_of[voter] = choice
+                    return b"counted"
+                case ["count", choice]:
+                    return str(list(self.choice_of.values()).count(choice)).encode()
+        raise epaxos.Refused("expected `vote VOTER CHOICE` or `count CHOICE`, in UTF-8")
 
     def save(self) -> Iterable[bytes]:
         return [json.dumps(self.choice_of, sort_keys=True).encode()]
