@@ -1,16 +1,17 @@
-"""A session for callers that keep track of their own attempts: the handles of objects and of SQLite, and their workers.
+"""A session for callers that keep track of their own attempts: `retry_s`, objects, SQLite, and their workers.
 
 Such a caller gives each number to one command, closes every number, and never resumes. So it needs none of the rules
-of `session.py`. Its copies differ in their time and their seed, so they have no fingerprint.
+of `session.py`. Its copies may differ in their time and their seed, so they have no fingerprint.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from epaxos.command import READ, Command
 from epaxos.machines.opaque import opaque_command
 from epaxos.sessions.session import Submitter
-from epaxos.sessions.stamps import Numbers, SessionId, Stamp, stamped
+from epaxos.sessions.stamps import Numbers, SessionId, Stamp, stamped, stamped_read
 
 
 class BareSession:
@@ -23,5 +24,9 @@ class BareSession:
 
     async def propose(self, command: bytes, *, writes: Iterable[bytes], number: int) -> bytes:
         """Make one attempt, as `Replica.propose`. Rejected says nothing about earlier attempts."""
+        return await self._dispatcher.ask(self.stamp(opaque_command(command, writes=writes), number))
+
+    def stamp(self, command: Command, number: int) -> Command:
+        """Return a copy of an opaque command, under a number of this session."""
         stamp = Stamp(self.id, number, min(self.numbers.low_watermark, number - 1))
-        return await self._dispatcher.ask(stamped(opaque_command(command, writes=writes), stamp))
+        return (stamped_read if command[0].flags & READ else stamped)(command, stamp)  # written keys come first
