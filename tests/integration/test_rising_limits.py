@@ -1,8 +1,9 @@
 """Limits are raised one replica at a time, with large commands in flight."""
 
 import pytest
+import trio
 
-from tests.support.cluster import History, running, small
+from tests.support.cluster import History, running, small, until
 from tests.support.members import put, restart
 
 pytestmark = pytest.mark.trio
@@ -22,3 +23,16 @@ async def test_replica_with_low_limits_takes_and_relays_a_large_batch(autojump_c
         await cluster.stop("CA")
         await cluster.start("IR")
         assert await put(cluster, "IR") == 4
+
+
+async def test_read_replica_gets_a_command_above_the_link_queue_of_its_source(autojump_clock, cluster_text):
+    text, retained = cluster_text(2), {"checkpoint_bytes": 32 << 20}
+    async with running(small(text, link_queue_bytes=2 << 20, **retained)) as cluster:
+        cluster.files["CA"] = small(text, batch_bytes=8 << 20, frame_bytes=9 << 20, **retained)
+        await restart(cluster, History, "CA")
+        cluster.add("JP")
+        cluster.launch("JP", read_replica=True, source="VA")
+        await until(lambda: "JP" in cluster.replicas)
+        await put(cluster, "CA", bytes(7_000_000))
+        with trio.fail_after(10):
+            assert len((await anext(cluster.replicas["JP"].log())).payload) == 7_000_000
