@@ -172,6 +172,9 @@ async def test_stuck_verification_opens_with_the_warning_and_ends_later(autojump
             assert await put(cluster, "VA") == 3
         else:
             await until(lambda: "has misread" in str(cluster.failures))
+            assert "restart this code" in str(cluster.failures.pop("VA"))
+            await restart(cluster, lambda: old, "VA")
+            assert await put(cluster, "VA") == 3
 
 
 @pytest.mark.trio
