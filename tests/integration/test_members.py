@@ -109,7 +109,7 @@ async def test_wrong_requests_change_nothing(autojump_clock: MockClock, cluster:
     ):
         with pytest.raises(epaxos.ConfigError, match=why):
             await method(*names)
-    with pytest.raises(epaxos.Rejected, match=r"no learner OR is connected.*--join.*Nothing was changed"):
+    with pytest.raises(epaxos.Rejected, match=r"no learner OR is connected.*, with `join=True`.*Nothing was changed"):
         await ca.add_members("OR")
     join(cluster, "one", "OR")
     join(cluster, "two", "OR")
@@ -281,7 +281,7 @@ async def test_a_read_replica_follows_and_never_votes(autojump_clock: MockClock,
     assert cluster.replicas["OR"].status()["ready"]
     with pytest.raises(epaxos.Rejected, match="closed"):
         await put(cluster, "OR")
-    with pytest.raises(epaxos.ConfigError, match="restart it without --read-replica"):
+    with pytest.raises(epaxos.ConfigError, match=r"restart it without --read-replica.*`read_replica=True`"):
         await cluster.replicas["CA"].add_members("OR")
 
 

@@ -9,7 +9,7 @@ import trio
 from epaxos.errors import StateFetched
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.support.cluster import History, set_world, small, until
+from tests.support.cluster import History, running, set_world, small, until
 from tests.support.members import put
 
 pytestmark = pytest.mark.trio
@@ -127,3 +127,27 @@ async def test_voter_with_data_logs_the_line_that_its_file_lacks(autojump_clock,
         await cluster.start("CA")
     (event,) = cluster.events("CA", "cluster_id_missing")
     assert 'cluster_id = "test"' in event["text"]
+
+
+@pytest.mark.parametrize("change", ["replace", "remove"])
+async def test_forgotten_directory_of_a_former_voter_is_refused(autojump_clock, cluster_text, change):
+    async with running(small(cluster_text(3))) as cluster:
+        await put(cluster, "CA", b"trial")
+        await cluster.stop()
+        cluster.disks.update(CA=VirtualDisk(), VA=VirtualDisk())
+        await cluster.start("CA", "VA")
+        await put(cluster, "CA")
+        if change == "replace":
+            cluster.add("IR2", "IR")
+            cluster.launch("IR2", join=True)
+            await cluster.replicas["CA"].replace_member("IR")
+        else:
+            await cluster.replicas["CA"].remove_members("IR")
+        await put(cluster, "VA")
+        cluster.launch("IR")
+        await trio.sleep(5)
+        assert not cluster.failures
+        await cluster.stop("CA")
+        await cluster.start("CA")
+        assert await put(cluster, "CA") == 3
+        assert "second cluster" in str(cluster.events("CA", "peer_refused"))

@@ -83,7 +83,7 @@ def members(context: click.Context, /, as_toml: bool, settle: bool, **options: A
 def add(names: tuple[str, ...], **options: Any) -> None:
     """Make learners voters, all in one step, once they have caught up.
 
-    First add each NAME to the file, and start it with `epaxos replica NAME --join`.
+    First add each NAME to the file, and start it with `epaxos replica NAME --join`, or its program with `join=True`.
 
     Example: epaxos members add OR JP
     """
