@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from unittest.mock import MagicMock, patch
@@ -194,6 +195,68 @@ def test_asyncio_block_ends_without_threads(alone):
                 await replica.append(b"job")
 
     asyncio.run(main())
+
+
+@pytest.mark.trio
+async def test_replica_works_while_its_program_holds_trios_limiter(cluster_text, tmp_path):
+    config = epaxos.Config.parse(cluster_text(2, ports=free_ports(4)).replace("127.0.0.1", "localhost"))
+    ca, va = (epaxos.open_replica(config, name, data=tmp_path / name, admin=True) for name in config.names)
+    (limiter := trio.to_thread.current_default_thread_limiter()).total_tokens = 1
+    with trio.fail_after(WITHIN_S):
+        async with limiter, ca as replica, va, epaxos.Client(config) as client:
+            await replica.append(b"job")
+            await replica.backup(tmp_path / "backup")
+            await client.execute("PING")
+
+
+def test_asyncio_block_ends_while_its_program_fills_the_default_executor(alone):
+    async def main():
+        (loop := asyncio.get_running_loop()).set_default_executor(ThreadPoolExecutor(1))
+        worker = loop.run_in_executor(None, (has_ended := threading.Event()).wait, WITHIN_S)
+        async with alone() as replica:
+            await replica.append(b"job")
+        has_ended.set()
+        assert await worker
+
+    asyncio.run(main())
+
+
+@pytest.mark.trio
+async def test_abandoned_lookups_count_towards_the_bound_until_they_end(monkeypatch):
+    def resolve(host, *arguments, **options):
+        asked.append(host)
+        return [answers.wait(WITHIN_S)]
+
+    asked, answers = [], threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(threads, "THREADS_MAX", 1)
+    for host in "first.test", "second.test":
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(threads.getaddrinfo, host, 1, 0)
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+    answers.set()
+    with trio.fail_after(WITHIN_S):
+        await threads.getaddrinfo("third.test", 1, 0)
+    assert asked == ["first.test", "third.test"]
+
+
+@pytest.mark.parametrize("is_moved_back", [False, True])
+def test_replica_follows_its_renamed_working_directory(cluster_text, tmp_path, monkeypatch, is_moved_back):
+    config = epaxos.Config.parse(cluster_text(2, ports=free_ports(4)))
+    (app := tmp_path / "app").mkdir()
+    monkeypatch.chdir(app)
+    with epaxos.open_replica(config, "CA", data="CA") as replica:
+        renamed = app.rename(tmp_path / "app-1.0")
+        assert not replica.status()["directory_failure"]
+        app.mkdir()
+        if is_moved_back:
+            (renamed / "CA").rename(app / "CA")
+        with epaxos.open_replica(config, "VA", data=tmp_path / "VA"):
+            replica.append(b"job")
+        replica.scrub()
+        until(lambda: replica.status()["scrub"]["passes"])
+        assert not replica.status()["directory_failure"]
 
 
 def test_first_event_waits_for_a_thread(tmp_path):

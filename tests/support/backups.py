@@ -34,7 +34,11 @@ def without_threads():
         await trio.lowlevel.checkpoint()
         return function(*args)
 
-    with patch("trio.to_thread.run_sync", inline), patch("trio.from_thread.run_sync", lambda call, *args: call(*args)):
+    with (
+        patch("trio.to_thread.run_sync", inline),
+        patch("trio.from_thread.run_sync", lambda call, *args: call(*args)),
+        patch("epaxos.runtime.threads.in_kept", lambda name, *call: inline(*call)),
+    ):
         yield
 
 

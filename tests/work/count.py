@@ -151,6 +151,7 @@ def repeatable(clock):
         mock.patch("time.monotonic", clock.current_time),
         mock.patch("time.thread_time", clock.current_time),
         mock.patch("trio.to_thread.run_sync", inline),
+        mock.patch("epaxos.runtime.threads.in_kept", lambda name, *call: inline(*call)),
         mock.patch("os.statvfs", lambda _: disk),
         mock.patch("epaxos.shell.heap.allowed", lambda _: (ROOMY, "the machine")),
         mock.patch("epaxos.cli.replica._until_signal", forever),
