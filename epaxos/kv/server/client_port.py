@@ -6,7 +6,7 @@ A connection belongs to the gateway if the replica takes clients when it arrives
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -18,14 +18,18 @@ from epaxos.embedding.admin_port import AdminPort
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.sentinel import find_master
 from epaxos.kv.server.sites import Sites
-from epaxos.net.tcp import Eager
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
 
 
-async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio.SocketListener]) -> None:
-    """Answer on the client port of a replica of the key-value store until cancelled."""
+async def serve_store(
+    live: LiveConfig,
+    driver: Driver,
+    listeners: Sequence[trio.SocketListener],
+    until: Callable[[], Awaitable[None]] = trio.sleep_forever,
+) -> None:
+    """Answer on the client port of a replica of the key-value store, and drain its clients when `until` returns."""
     membership, replica = driver.membership, Replica(driver)
     addresses = [listener.socket.getsockname()[:2] for listener in listeners]
     sites = Sites(membership, driver.readiness) if driver.config.sentinel else None
@@ -66,10 +70,7 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
             admin.reload(config)
             gateway.reload(config)
 
-    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
-        stack.enter_context(live.following(reload))
-        nursery.start_soon(gateway.run)
-        nursery.start_soon(trio.serve_listeners, serve, [Eager(each, gateway.room) for each in listeners])
+    async def follow_role() -> None:
         while True:
             await membership.wait(takes_clients=True)
             for host, port in addresses:
@@ -80,3 +81,10 @@ async def serve_store(live: LiveConfig, driver: Driver, listeners: Sequence[trio
                     draining.start_soon(drain, draining.cancel_scope)
                     await membership.wait(takes_clients=True)  # the removal has failed
                     draining.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+        stack.enter_context(live.following(reload))
+        nursery.start_soon(gateway.run)
+        nursery.start_soon(follow_role)
+        await gateway.accept(listeners, serve, until)
+        nursery.cancel_scope.cancel()
