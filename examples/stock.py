@@ -4,25 +4,44 @@ import re
 import sqlite3
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 
 import trio
 
 import epaxos
 
 
-class Stock(epaxos.VersionedMachine, epaxos.DurableStateMachine):
+class Stock(epaxos.DatabaseMachine):
     """A command is an article and an amount to add, or an article alone to read it."""
 
     def __init__(self, path: str = ":memory:") -> None:
         self.before: dict[str, int | None] | None = None  # while a view is read: the amounts that have changed since
-        self.db = sqlite3.connect(path)
-        self.db.execute("PRAGMA journal_mode = WAL")
-        self.db.execute("PRAGMA synchronous = NORMAL")  # no sync for each commit: the log has what a power cut takes
-        self.db.execute("CREATE TABLE IF NOT EXISTS stock (article PRIMARY KEY, amount)")
-        self.db.execute("CREATE TABLE IF NOT EXISTS position (id PRIMARY KEY, position)")
+        self.path = path
+
+    def connect(self) -> sqlite3.Connection:  # the result becomes `self.db`
+        db = sqlite3.connect(self.path)
+        db.execute("PRAGMA journal_mode = WAL")
+        db.execute("PRAGMA synchronous = NORMAL")  # no sync for each commit: the log has what a power cut takes
+        db.execute("CREATE TABLE IF NOT EXISTS stock (article PRIMARY KEY, amount)")
+        db.execute("CREATE TABLE IF NOT EXISTS position (id PRIMARY KEY, position)")
+        db.execute("INSERT OR IGNORE INTO position VALUES (1, x'')")
+        db.commit()
+        return db
+
+    def read_position(self) -> bytes:
+        return bytes(self.db.execute("SELECT position FROM position").fetchone()[0])
+
+    def move_position(self, old: bytes, new: bytes) -> bool:
+        return bool(self.db.execute("UPDATE position SET position = ? WHERE position = ?", (new, old)).rowcount)
+
+    def savepoint(self) -> AbstractContextManager[object]:
+        return nullcontext()  # in SQLite, a failed statement does not abort the transaction
 
     def apply(self, command: bytes) -> bytes:
-        article, *amount = command.decode().split()
+        try:
+            article, *amount = command.decode().split()
+        except ValueError:
+            raise epaxos.Refused("a command is an article and an amount, in UTF-8") from None
         (old,) = self.db.execute("SELECT max(amount) FROM stock WHERE article = ?", (article,)).fetchone()
         if not amount:
             return b"%d" % (old or 0)
@@ -33,18 +52,6 @@ class Stock(epaxos.VersionedMachine, epaxos.DurableStateMachine):
         new = (old or 0) + int(amount[0])
         self.db.execute("INSERT OR REPLACE INTO stock VALUES (?, ?)", (article, new))
         return b"%d" % new
-
-    def commit(self, position: bytes) -> None:
-        self.db.execute("INSERT OR REPLACE INTO position VALUES (1, ?)", (position,))
-        self.db.commit()
-
-    def committed(self) -> bytes:
-        self.db.rollback()
-        found = self.db.execute("SELECT position FROM position").fetchone()
-        return found[0] if found else b""
-
-    def close(self) -> None:
-        self.db.close()
 
     def frozen_view(self) -> Iterable[bytes]:
         self.before = {}

@@ -1,13 +1,7 @@
 """Machines in the styles that people write, on a real PostgreSQL. The guard must keep each of them working."""
 
-import importlib.util
-import os
-import shutil
-import signal
-import subprocess
+import importlib
 from contextlib import closing, suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -15,7 +9,7 @@ import epaxos
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import LostTransaction
-from tests.conftest import WITHIN_S
+from tests.support.database_servers import Postgres
 
 pytestmark = pytest.mark.e2e
 SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
@@ -23,22 +17,8 @@ SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 
 @pytest.fixture(scope="module")
 def dsn():
-    initdb = shutil.which("initdb")
-    if not (initdb and importlib.util.find_spec("psycopg") and importlib.util.find_spec("psycopg2")):
-        pytest.skip("PostgreSQL or its drivers are missing: `.ci/install programs` installs them")
-    with TemporaryDirectory() as folder:
-        if user := None if os.getuid() else "nobody":  # PostgreSQL refuses to run as root
-            shutil.chown(folder, user)
-        how = {"user": user, "cwd": folder, "text": True, "env": {"LC_ALL": "C"}}
-        subprocess.run([initdb, "-N", "-Atrust", "-EUTF8", "-Utest", "."], check=True, timeout=WITHIN_S, **how)
-        line = [Path(initdb).resolve().with_name("postgres"), "-F", "-D.", "-h", "", "-k", folder]
-        with subprocess.Popen(line, stderr=subprocess.PIPE, **how) as server:
-            try:
-                assert any("ready to accept" in each for each in server.stderr)
-                server.stderr.close()
-                yield f"host={folder} user=test dbname=postgres"
-            finally:
-                server.send_signal(signal.SIGINT)
+    with Postgres.running() as server:
+        yield f"host={server.folder} user=test dbname=postgres"
 
 
 class Plain(epaxos.DurableStateMachine):
@@ -169,6 +149,17 @@ def test_the_transaction_of_a_read_has_no_idle_timeout(dsn, style):
     with closing(style(f"{dsn} options=-cidle_in_transaction_session_timeout=1h")) as machine:
         guard_of(machine).apply(READ, is_query=True)
         assert machine.run("SHOW idle_in_transaction_session_timeout").fetchone() == ("0",)
+
+
+@pytest.mark.parametrize("later", [b"ROLLBACK", b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED", WRITE])
+def test_stop_after_a_block_that_did_not_commit_names_guarded_connections(dsn, later):
+    with closing(Blocks(dsn)) as machine:
+        machine.run("ALTER TABLE numbers ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED; COMMIT")
+        (guard := guard_of(machine)).apply(WRITE, is_query=False)
+        machine.apply = lambda command: Plain.apply(machine, command)
+        with pytest.raises(epaxos.MachineError, match="guarded_connections"):
+            guard.apply(later, is_query=False)
+            guard.commit(b"position")
 
 
 @pytest.fixture(params=["psycopg", "psycopg2", "sqlite"])

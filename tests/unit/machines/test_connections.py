@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from epaxos.machines.durable import MachineDatabase
-from epaxos.machines.guard import Guard
-from epaxos.machines.interface import LostTransaction
+from epaxos.machines.guards.guard import Guard
+from epaxos.machines.interface import DurableStateMachine, LostTransaction
 from tests.support.tills import Till
 
 
@@ -56,7 +56,7 @@ def local(store):
 def stops():
     """Return whether a rollback in the second database stops a machine, and whether its start has warned."""
 
-    def run(hold, in_commit, named=None):
+    def run(hold, in_commit, named=None, is_mentioned=False):
         class Machine(Till):
             def apply(self, command):
                 store.write()  # or a request of the program does, in another thread
@@ -83,7 +83,7 @@ def stops():
             guard.commit(b"2")
         except LostTransaction:
             return True, has_warned
-        assert len(store.db.execute("PRAGMA database_list").fetchall()) == 1, "the guard has touched it"
+        assert len(store.db.execute("PRAGMA database_list").fetchall()) == 1 + is_mentioned, "the guard has touched it"
         return False, has_warned
 
     with ExitStack() as stack:
@@ -104,6 +104,7 @@ def stops():
         (lambda store: partial(store.flush), lambda self: self.held()),
         (lambda store: {"eu": store}, lambda self: [each.flush() for each in self.held.values()]),
         (lambda self: lambda: self.db.commit(), lambda self: self.held()),
+        (lambda store: store.db, lambda self: (self.held.commit(), self.held.execute("BEGIN"))),
         (local, lambda self: self.held.db.commit()),
     ],
 )
@@ -141,5 +142,31 @@ def test_guarded_connections_settles_each_doubt(stops):
     assert stops(*hidden) == (False, True)
     assert stops(*hidden, lambda self: [self.db, self.held]) == (True, False)
     alike = lambda store: store, lambda self: (self.db, self.held.notify())
-    assert stops(*alike) == (True, True)
+    assert stops(*alike, is_mentioned=True) == (False, True)
     assert stops(*alike, lambda self: [self.db]) == (False, False)
+
+
+@pytest.mark.parametrize("writes_first", [False, True])
+def test_rollback_in_guessed_connection_stops_the_machine_only_once_commit_touches_it(writes_first):
+    class Elsewhere(DurableStateMachine):
+        __init__, committed, close = Till.__init__, Till.committed, Till.close
+
+        def apply(self, command):
+            self.db.execute(command.decode())
+            return b""
+
+        def commit(self, position):
+            if position == b"touch":
+                vars(self)["db"].execute("UPDATE till SET position = 1")
+
+    write = b"UPDATE till SET total = 1"
+    with closing(Elsewhere(":memory:")) as machine:
+        guard = Guard(machine, lambda *_: None)
+        guard.start(b"")
+        guard.apply(write if writes_first else b"SELECT 1", is_query=False)
+        guard.commit(b"first")
+        guard.apply(write, is_query=False)
+        guard.apply(b"ROLLBACK", is_query=False)
+        guard.commit(b"second")
+        with pytest.raises(LostTransaction, match="move its database aside"):
+            guard.commit(b"touch")

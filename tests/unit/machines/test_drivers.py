@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 import epaxos
-from epaxos.machines import connections
 from epaxos.machines.durable import MachineDatabase, closing_database
-from epaxos.machines.guard import Guard
+from epaxos.machines.guards import connections
+from epaxos.machines.guards.guard import Guard
 from epaxos.machines.interface import LostTransaction
 
 
@@ -122,13 +122,13 @@ def test_a_connection_that_returns_to_its_pool_keeps_no_listener(monkeypatch):
 
 
 @pytest.mark.parametrize("named", [None, 0, 1])
-def test_a_pool_is_reported_unless_the_guard_is_off(named):
-    machine, events = Rows(type("Pool", (Driver,), {"__module__": "psycopg_pool.pool"})()), []
+def test_any_unwatched_database_is_reported_unless_the_guard_is_off(named):
+    machine, events = Rows(Driver()), []
     machine.guarded_connections = lambda: None if named is None else [machine.db] * named
-    guard = Guard(machine, lambda event, _: events.append(event))
+    guard = Guard(machine, lambda event, text: events.append((event, "DatabaseMachine" in text)))
     guard.start(b"")
     guard.apply(b"INSERT", False)
-    assert events == ["transaction_unguarded"] * (named != 0)
+    assert events == [("transaction_unguarded", True)] * (named != 0)
 
 
 def test_search_takes_no_step_once_it_is_full():

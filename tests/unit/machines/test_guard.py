@@ -9,7 +9,7 @@ from itertools import cycle
 import pytest
 
 import epaxos
-from epaxos.machines.guard import Guard
+from epaxos.machines.guards.guard import Guard
 from epaxos.machines.interface import LostTransaction
 from epaxos.testing import MachineFault, check_machine
 from tests.support.tills import Careless, Till

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 import epaxos
-from epaxos.machines import connections
 from epaxos.machines.durable import MachineDatabase
+from epaxos.machines.guards import connections
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import LostTransaction
 

@@ -14,21 +14,16 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from epaxos.machines.connections import OwnConnections
+from epaxos.machines.guards.connections import OwnConnections
+from epaxos.machines.guards.postgres import connection_types, is_aborted
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
-from epaxos.machines.postgres import connection_types, is_aborted
 
 _READ: Final = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
 _ROLLBACK: Final = re.compile(r"\s*ROLLBACK\b(?!.*\bTO\b)", re.IGNORECASE | re.DOTALL)
 _COMMIT: Final = re.compile(r"\s*COMMIT\b", re.IGNORECASE)
-_LIBRARIES: Final = (
-    *("sqlalchemy", "django", "peewee", "dbutils", "psycopg", "psycopg2", "psycopg_pool", "pg8000"),
-    *("pymysql", "MySQLdb", "mysql", "mariadb", "pyodbc", "pymssql", "oracledb", "duckdb", "apsw"),
-)
 _Listener = Callable[..., object]
 
 
@@ -42,13 +37,6 @@ def driver_types() -> tuple[type, ...]:
             ("sqlalchemy.engine", "Connection"),
         )
     return tuple(kind for module, name in names if (kind := getattr(sys.modules.get(module), name, None)))
-
-
-def library_of(each: Any) -> str | None:
-    """Return the database library that a module, class, function or object belongs to, if it is a well-known one."""
-    owner = each if issubclass(type(each), (type, FunctionType)) else type(each)
-    module = each.__name__ if type(each) is ModuleType else getattr(owner, "__module__", "")
-    return name if (name := str(module).partition(".")[0]) in _LIBRARIES else None
 
 
 class DriverGuard:

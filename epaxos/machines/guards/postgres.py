@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
-from epaxos.errors import Refused
-from epaxos.machines.connections import OwnConnections
+from epaxos.errors import MachineError, Refused
+from epaxos.machines.guards.connections import OwnConnections
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
 
 _IDLE: Final = 0
@@ -29,6 +29,10 @@ _CLOSED: Final = 4
 _XID: Final = "SELECT txid_current_if_assigned(), set_config('idle_in_transaction_session_timeout', '0', true)"
 _SEPARATE: Final = "Stop the replicas, and give each an empty database of its own"
 _ADVICE: Final = "Leave the transaction to `commit`, and undo a command or a failed statement with a savepoint"
+_BLOCKS: Final = (
+    "Under the guard, `db.transaction()` in `apply` does not commit. If the machine relies on that commit, return [] "
+    "from `guarded_connections`"
+)
 
 
 def connection_types() -> tuple[type, ...]:
@@ -95,6 +99,10 @@ class PostgresGuard:
                 yield
         except Refused:
             self._check("apply")
+            raise
+        except Exception as error:
+            if self._has_begun and isinstance(error, getattr(self._db, "Error", ())):
+                raise MachineError(f"{self._name}.apply raised {type(error).__name__}: {error}. {_BLOCKS}") from error
             raise
         self._check("apply")
         if self._status() == _IDLE:
@@ -171,9 +179,15 @@ class PostgresGuard:
         """Have the machine commit. Raises LostTransaction before the position is stored."""
         if self._xid is not None:
             self._check("save or frozen_view")
-        self._machine.commit(position)
-        if self._has_begun and self._status() == _OPEN:
-            self._end(self._db.commit)  # the machine's own `db.transaction()` does not commit
+        try:
+            self._machine.commit(position)
+            if self._has_begun and self._status() == _OPEN:
+                self._end(self._db.commit)  # the machine's own `db.transaction()` does not commit
+        except Exception as error:
+            if not self._has_begun:
+                raise
+            what = f"{self._name}.commit raised {type(error).__name__}: {error}"
+            raise LostTransaction(f"{what}. Correct that, then restart: nothing is lost. {_BLOCKS}") from error
         self._xid, self._has_begun, self._has_written, self._unverified_position = None, False, False, position
 
     def start(self, position: bytes) -> None:
@@ -246,4 +260,5 @@ class PostgresGuard:
 
     def _lost(self, method: str) -> LostTransaction:
         what = f"{self._name}.{method} has rolled back the transaction, aborted it, or lost its connection"
-        return LostTransaction(f"{what}. {_ADVICE}. Then restart: the log has all commands")
+        blocks = f". {_BLOCKS}" if self._has_begun else ""
+        return LostTransaction(f"{what}. {_ADVICE}. Then restart: the log has all commands{blocks}")
