@@ -153,8 +153,8 @@ class Wan:
         (listener,) = await trio.open_tcp_listeners(0, host=HOST)
         # The kernel would otherwise queue many megabytes in front of a slow link.
         listener.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES // 4)
-        relay = partial(_relay, self.links[source, target], self.links[target, source], port)
-        await self._nursery.start(trio.serve_listeners, relay, [listener])
+        carry = partial(relay, self.links[source, target], self.links[target, source], port)
+        await self._nursery.start(trio.serve_listeners, carry, [listener])
         return int(listener.socket.getsockname()[1])
 
 
@@ -166,7 +166,7 @@ async def open_wan(matrix: Matrix, *, mbit_per_s: float) -> AsyncIterator[Wan]:
         nursery.cancel_scope.cancel()
 
 
-async def _relay(there: Link, back: Link, port: int, caller: trio.SocketStream) -> None:
+async def relay(there: Link, back: Link, port: int, caller: trio.SocketStream) -> None:
     """Carry one connection until either end closes it. One that begins in a partition never reaches its target."""
 
     async def deliver(flow: Flow, target: trio.SocketStream) -> None:
