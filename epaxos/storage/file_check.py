@@ -16,7 +16,8 @@ import lmdb
 from lmdb.verify import VerifyError, verify
 
 from epaxos.errors import StorageError
-from epaxos.storage.datafile import DATA_FILE, check_length
+from epaxos.runtime import system
+from epaxos.storage.datafile import DATA_FILE, HEAD_BYTES, check_length, has_unknown_format
 from epaxos.storage.identity import LOST
 
 
@@ -29,6 +30,12 @@ def check_file(directory: Path, *, only_reads: bool = False) -> None:
     try:
         if not file.exists() or not file.stat().st_size:
             return
+        with file.open("rb") as opened:
+            if has_unknown_format(lambda offset: system.pread(opened.fileno(), HEAD_BYTES, offset)):
+                raise StorageError(
+                    f"{file} has a format of LMDB that this release cannot check. Keep the directory, and install the "
+                    "releases of epaxos and `lmdb` that wrote it"
+                )
         check_length(directory)
         findings = verify(os.fspath(file))  # type: ignore[no-untyped-call]
         finding = next((each for each in findings if _matters(each, only_reads=only_reads)), "")

@@ -3,13 +3,18 @@
 import os
 import random
 from contextlib import closing
+from functools import partial
 
 import lmdb
 import pytest
 
+import epaxos
+from epaxos.machines.interface import PlainLog
 from epaxos.storage import scrub as scrubbing
+from epaxos.storage.file_check import check_file
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.wal_store import WalStore
+from tests.support.backups import configure as configure, opened as opened_replica
 
 RECORDS = {b"key %04d" % n: b"<value %04d>" % n * (1000 if n % 100 == 0 else 3) for n in range(1000)}
 
@@ -98,3 +103,32 @@ def test_a_scrub_reports_a_flipped_bit_in_a_page_without_raising(store, tmp_path
         overwrite(file, at, bytes([data[at] ^ 1 << rng.randrange(8)]))
         assert scrubbed(store) != ([], ""), at - page
         overwrite(file, at, data[at : at + 1])
+
+
+@pytest.mark.parametrize(("lib_version", "version_at"), [(0, 20), (1, 28)])
+def test_a_scrub_finds_exactly_the_damage_in_the_records_of_a_real_replica(
+    configure, tmp_path, monkeypatch, lib_version, version_at
+):
+    monkeypatch.setattr(lmdb, "open", partial(lmdb.open, lib_version=lib_version))
+    with opened_replica(configure(1), "CA", "data", PlainLog) as replica:
+        for number in range(6):
+            replica.append(b"<entry %d>" % number + bytes(7**number))
+        replica.snapshot(fresh=True)
+    file = tmp_path / "data/CA/records/data.mdb"
+    assert file.read_bytes()[version_at] == 1 + 2 * lib_version
+    with closing(WalStore.open(file.parent)) as store:
+        records = dict(store.scan(b"", b"\xff"))
+        assert {len(key) % 2 for key in records} == {0, 1}
+        assert scrubbed(store) == ([], "")
+        overwrite(file, 0, file.read_bytes().replace(b"<entry 5>", b"<entry 7>"))
+        assert scrubbed(store) == ([key for key, value in records.items() if b"<entry 5>" in value], "")
+
+
+def test_an_unknown_format_of_lmdb_is_unchecked_and_not_damaged(store, tmp_path, header_bytes):
+    overwrite(tmp_path / "data.mdb", header_bytes + 4, b"\7")
+    assert "meta page" in scrubbed(store)[1], "another version in only one meta page is damage"
+    overwrite(tmp_path / "data.mdb", 4096 + header_bytes + 4, b"\7")
+    with pytest.raises(OSError, match="cannot check the format"):
+        scrubbed(store)
+    with pytest.raises(epaxos.StorageError, match="Keep the directory"):
+        check_file(tmp_path)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from epaxos.errors import StorageError
@@ -60,8 +61,12 @@ def test_a_large_lmdb_commit_grows_the_file_several_times_and_deleting_its_recor
         assert table.used_bytes > 5_000_000
 
 
+@pytest.mark.parametrize("lib_version", [0, 1])
 @pytest.mark.parametrize("room_bytes", [0, 10_000], ids=["nothing more fits", "a write is cut short"])
-def test_an_lmdb_commit_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, room_bytes: int) -> None:
+def test_an_lmdb_commit_on_a_full_disk_fails_with_advice_to_free_space(
+    tmp_path: Path, room_bytes: int, lib_version: int
+) -> None:
+    lmdb.open(str(tmp_path), lib_version=lib_version).close()
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with opened(tmp_path) as (table, commit):
         resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, limits[1]))

@@ -25,8 +25,9 @@ ENTRIES = {b"l" + n.to_bytes(2, "big"): b"<entry %d>" % n for n in range(1, 9)}
 RECORDS = {b"f": b"<base>", **ENTRIES, b"s": b"<large>" * 5_000, b"t": b"<vote>"}
 
 
-@pytest.fixture
-def store(tmp_path):
+@pytest.fixture(params=[0, 1], ids=["LMDB 0.9", "LMDB 1.0"])
+def store(request, tmp_path):
+    lmdb.open(str(tmp_path), lib_version=request.param).close()
     with closing(WalStore.open(tmp_path)) as first:
         first.write(WriteBatch(tuple(RECORDS.items()), (), 1))
     with closing(WalStore.open(tmp_path)) as second:
@@ -36,6 +37,12 @@ def store(tmp_path):
 def places(file, data):
     """Return where the file has these bytes. An old copy of a page may have them too."""
     return [found.start() for found in re.finditer(re.escape(data), file.read_bytes())]
+
+
+def key_places(file, key):
+    """Return where the file has the key of a record. LMDB 1.0 may pad the key with any byte."""
+    pattern = re.escape(key) + b".?" + re.escape(frame(key, RECORDS[key]))
+    return [found.start() for found in re.finditer(pattern, file.read_bytes(), re.DOTALL)]
 
 
 def flip(file, ats, mask):
@@ -53,7 +60,7 @@ def scrubbed(store):
 
 @pytest.mark.parametrize("key", [b"f", b"l\0\1", b"l\0\4", b"l\0\x08", b"t"])
 def test_a_flipped_bit_in_a_key_never_hides_a_record_silently(store, tmp_path, key):
-    ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
+    ats = key_places(file := tmp_path / "data.mdb", key)
     for bit in range(8 * len(key)):
         flip(file, bytes_ := [at + bit // 8 for at in ats], 1 << bit % 8)
         with pytest.raises(CorruptKey):
@@ -71,7 +78,7 @@ def test_a_flipped_bit_in_a_key_never_hides_a_record_silently(store, tmp_path, k
 @pytest.mark.parametrize("key", [b"l\0\1", b"t"])
 def test_a_start_detects_a_damaged_key_length(store, tmp_path, key):
     store.close()
-    ats = places(file := tmp_path / "data.mdb", key + frame(key, RECORDS[key]))
+    ats = key_places(file := tmp_path / "data.mdb", key)
     for bit in range(9):
         flip(file, bytes_ := [at - 2 + bit // 8 for at in ats], 1 << bit % 8)
         for read in (lambda table: table.get(key), lambda table: list(table.scan(key, END_OF_KEYS))):
