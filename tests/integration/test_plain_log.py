@@ -1,4 +1,4 @@
-"""A plain log keeps its entries over new disks, backups and repairs, and consumers follow it at any replica."""
+"""A plain log keeps its entries over new disks and backups, and consumers follow it at any replica."""
 
 import asyncio
 import io
@@ -9,20 +9,18 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.cli.status import troubles
 from epaxos.config.limits import LimitsConfig
-from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
 from epaxos.engine.snapshot.send import SnapshotSender
 from epaxos.engine.snapshot.store import IS_PLAIN_LOG, Snapshots, reset_records
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
-from epaxos.storage.identity import LOST, NEWEST_VERSION
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.virtual.cluster import open_cluster
-from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.backups import back_up, configure as configure, opened
 from tests.support.cluster import KIB, History, cut_off, running, set_world, small, until
 from tests.support.health import statuses
+from tests.support.plain_log import replace_disk
 
 MIB = 1 << 20
 KEYS = (b"a", b"b", b"c")
@@ -49,14 +47,6 @@ async def by_offset(replica, after=0):
     return {(key, entry.offset): int(entry.payload.split()[0]) for key in KEYS for entry in found[key]}
 
 
-async def replace_disk(cluster, name):
-    await cluster.stop(name)
-    cluster.disks[name] = VirtualDisk(sync_us=1_000)
-    cluster.launch(name, join=True)
-    await next(iter(cluster.replicas.values())).replace_member(name)
-    await until(lambda: name in cluster.replicas)
-
-
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 async def test_log_entries_and_offsets_survive_the_replacement_of_every_disk(autojump_clock, cluster_text, protocol):
@@ -78,30 +68,6 @@ async def test_log_entries_and_offsets_survive_the_replacement_of_every_disk(aut
         assert [entry.offset for entry in rest] == sorted(at for key, at in found if key == b"a" and at > saved)
         with pytest.raises(epaxos.LogTruncated, match="its earlier disk"):
             await cluster.replicas["IR"].log(cursor, of=log_id).poll(1)
-
-
-@pytest.mark.trio
-async def test_a_repair_that_shortens_the_log_history_raises_an_alarm_until_the_disk_is_replaced(
-    autojump_clock, cluster_text
-):
-    async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
-        await append([cluster.replicas["CA"]], range(30))
-        await trio.sleep(5)
-        disk, damaged = cluster.disks["VA"]._disk, cluster.replicas["VA"]
-        disk.damage(list(disk.scan(APPLIED, APPLIED_END))[10][0])
-        with pytest.raises(epaxos.StorageError) as raised:
-            await drain(damaged.log())
-        assert "from-memory" not in str(raised.value), "a plain log has no entries in memory"
-        assert "unless it is a plain log" in LOST, "a replica that does not start may not know its machine"
-        await until(lambda: cluster.events("VA", "history_short"))
-        with pytest.raises(epaxos.LogTruncated, match="a repair has dropped"):
-            await by_offset(damaged)
-        found = statuses(cluster)
-        assert "On a new disk" in Health.of(found).faults["VA"] and "a repair" in str(list(troubles(found[1], found)))
-        for name in ("IR", "VA"):  # the new IR must not take the short history
-            await replace_disk(cluster, name)
-            assert sorted((await by_offset(cluster.replicas[name])).values()) == list(range(30))
-        assert Health.of(statuses(cluster)).health == "healthy"
 
 
 @pytest.mark.trio

@@ -10,6 +10,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -21,6 +22,7 @@ from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.engine.apply.applier import INSTANCE_BYTES
 from epaxos.messages import MAX_PART_BYTES
 from epaxos.packing import count_commands
+from epaxos.storage.damage import SpoiledRecord, damaged
 
 _HEAD: Final = struct.Struct("<QQQII")
 """The page's `Mark` without its part, the number of this part in the page, and the number of the page's parts."""
@@ -98,11 +100,22 @@ class Pages(NamedTuple):
         checkpoint, commands, size_bytes, _, _ = _HEAD.unpack_from(self.part(part))
         return Mark(checkpoint, commands, size_bytes, part)
 
+    def _intact_head(self, first: int) -> Mark:
+        """Return the head of the first intact part from this one on, so that damage does not end a search."""
+        for part in range(first, self.marks[-1].part):
+            with suppress(SpoiledRecord):
+                return self._head(part)
+        return self.marks[-1]
+
     def _last_part(self, commands: int) -> int:
-        """Return the last part of the page that has the command after this many."""
+        """Return the last part of the page that has the command after this many, or an earlier one if it is damaged."""
         at = bisect_right(self.marks, commands, key=lambda each: each.commands)
         numbers = range(self.marks[at - 1].part, self.marks[at].part)
-        return numbers[bisect_right(numbers, commands, key=lambda each: self._head(each).commands) - 1]
+        return numbers[max(0, bisect_right(numbers, commands, key=lambda each: self._intact_head(each).commands) - 1)]
+
+    def next_page(self, after: int) -> int:
+        """Return the first cursor above this one at which a page with an intact part begins, or else `end`."""
+        return self.cursor_at(self._intact_head(self._last_part(after - self.cursor_at(0)) + 1).commands)
 
     def cursor_of(self, checkpoint: int) -> int:
         """Return the cursor of the first page after a checkpoint, which must lie within the marks."""
@@ -110,24 +123,30 @@ class Pages(NamedTuple):
         mark = self.marks[at]
         if mark.checkpoint > checkpoint:
             numbers = range(self.marks[at - 1].part, mark.part)
-            found = bisect_left(numbers, checkpoint, key=lambda each: self._head(each).checkpoint)
+            found = bisect_left(numbers, checkpoint, key=lambda each: self._intact_head(each).checkpoint)
             mark = self._head(numbers[found]) if found < len(numbers) else mark
         return self.cursor_at(mark.commands)
 
     def checkpoint_at(self, cursor: int) -> int:
-        """Return the checkpoint of the command after a cursor."""
+        """Return the checkpoint of the command after a cursor, or an earlier one if its page is damaged."""
         commands = cursor - self.cursor_at(0)
         at = bisect_right(self.marks, commands, key=lambda each: each.commands)
         before, following = self.marks[at - 1].checkpoint, self.marks[at].checkpoint
-        return before if following == before + 1 else self._head(self._last_part(commands)).checkpoint
+        try:
+            return before if following == before + 1 else self._head(self._last_part(commands)).checkpoint
+        except SpoiledRecord:
+            return before
 
     def read(self, after: int) -> Iterator[LoggedBatch]:
-        """Yield the batches of the page that has the command after a cursor."""
+        """Yield the batches of the page that has the command after a cursor. Raises SpoiledRecord."""
         commands = after - self.cursor_at(0)
         last = self._last_part(commands)
-        checkpoint, before, _, _, pieces = _HEAD.unpack_from(self.part(last))
-        page = b"".join(self.part(number)[_HEAD.size :] for number in range(last + 1 - pieces, last + 1))
+        checkpoint, before, _, piece, pieces = _HEAD.unpack_from(self.part(last))
+        page = b"".join(self.part(number)[_HEAD.size :] for number in range(last - piece, last - piece + pieces))
         cursor = self.cursor_at(before)
         for data, voids in cbor2.loads(page):
             yield LoggedBatch(checkpoint, cursor, Batch(data), frozenset(voids))
             cursor += count_commands(data, HEADER.size)
+        if cursor <= after:  # the search has passed over the page of that command
+            self.part(last + 1)
+            raise damaged(f"the fetched history lacks the command after cursor {after}")

@@ -312,9 +312,17 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         needs=(DAMAGE,),
     ),
     Mutant(
+        name="a-repair-deletes-entries",
+        story="a plain log compacts a damaged record away, with the intact entries before it",
+        edits=(("epaxos.engine.snapshot.repair", "(checkpoints.is_plain_log or is_history(key))", "is_history(key)"),),
+        n=3,
+        load="log",
+        needs=(DAMAGE,),
+    ),
+    Mutant(
         name="repaired-while-needed",
         story="a repair ends while its record is still needed, so the next start reads the damaged record",
-        edits=(("epaxos.engine.snapshot.repair", "if not self._is_garbage(key):", "if False:"),),
+        edits=(("epaxos.engine.snapshot.repair", "if key in retained or not self._is_garbage(key):", "if False:"),),
         invariant="repairs",
         n=3,
         needs=(DAMAGE,),

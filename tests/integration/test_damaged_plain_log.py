@@ -1,0 +1,137 @@
+"""A damaged record costs a plain log no other entry, at any number of replicas."""
+
+from contextlib import AsyncExitStack
+from dataclasses import replace
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.engine.submission import Damaged
+from epaxos.machines.interface import PlainLog
+from epaxos.observe.health import Health
+from epaxos.storage.damage import is_corrupt, scan_keys
+from epaxos.storage.records import END_OF_KEYS
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.backups import configure as configure, opened
+from tests.support.cluster import KIB, running, set_world, small, until
+from tests.support.health import statuses
+from tests.support.plain_log import append, numbers_of, replace_disk
+
+pytestmark = pytest.mark.trio
+
+ALL = 100 << 20
+
+
+async def damage(cluster, name, number):
+    """Damage the records with an entry, and report all damage as a scrub does."""
+    await trio.sleep(1)
+    disk = cluster.disks[name]._disk
+    for key, _ in list(scan_keys(disk, b"", END_OF_KEYS)):
+        if not is_corrupt(disk, key) and b"<%d>" % number in disk.get(key):
+            disk.damage(key)
+        if is_corrupt(disk, key):
+            cluster.replicas[name].dispatcher.driver.post(Damaged(key))
+    await trio.sleep(3)
+
+
+async def readable(replica, key=None):
+    """Return the numbers that a consumer gets, with None for each LogTruncated."""
+    found, after = [], 0
+    while True:
+        try:
+            async for entry in replica.log(after, key=key, follow=False):
+                found += numbers_of([entry])
+            return found
+        except epaxos.LogTruncated as error:
+            assert "damaged" in error.cause
+            found, after = [*found, None], error.first
+
+
+def without(number, count):
+    return [None if each == number else each for each in range(count)]
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+async def test_damage_at_every_site_keeps_all_other_entries_across_a_restart(autojump_clock, cluster_text, protocol):
+    async with running(small(cluster_text(3), protocol, log_bytes=ALL), PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(6))
+        for number, name in enumerate(cluster.config.names, 2):
+            await damage(cluster, name, number)
+        await cluster.stop(*cluster.config.names)
+        await cluster.start()
+        await append(cluster.replicas["CA"], [6])
+        for number, name in enumerate(cluster.config.names, 2):
+            await damage(cluster, name, number)
+            assert await readable(cluster.replicas[name]) == without(number, 7)
+            assert await readable(cluster.replicas[name], b"k") == [*range(number), None, 6]
+        checkpoints = [each["checkpoints"]["executed"] for each in statuses(cluster)]
+        await trio.sleep(12)
+        assert [each["checkpoints"]["executed"] for each in statuses(cluster)] == checkpoints
+        assert all(each["damage"] and not each["scrub"]["repaired"] for each in statuses(cluster))
+
+
+async def test_a_new_disk_gets_the_whole_log_from_the_undamaged_peer(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(12))
+        await damage(cluster, "VA", 3)
+        fault = Health.of(statuses(cluster)).faults["VA"]
+        assert "replace the replica" in fault and "from-memory" not in fault
+        for name in ("IR", "VA"):
+            await replace_disk(cluster, name)
+            assert await readable(cluster.replicas[name]) == list(range(12))
+        assert Health.of(statuses(cluster)).health == "healthy"
+
+
+@pytest.mark.parametrize("is_fetched", [False, True])
+async def test_retention_passes_a_damaged_record_and_ends_the_alarm(autojump_clock, cluster_text, is_fetched):
+    async with running(small(cluster_text(3), log_bytes=250 * KIB), PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(26))
+        if is_fetched:
+            await replace_disk(cluster, "IR")
+        await damage(cluster, "IR", 11)
+        await (ir := cluster.replicas["IR"]).snapshot(fresh=True)
+        await append(ir, [26])
+        await trio.sleep(3)
+        found = await readable(ir)
+        assert found.count(None) == 1 and {*range(6), *range(18, 27)} < set(found) and ir.status()["damage"]
+        await append(ir, range(27, 66))
+        await until(lambda: not ir.status()["damage"])
+
+
+@pytest.mark.parametrize(("protocol", "away"), [("epaxos", 2), ("raft", 2), ("epaxos", 3)])
+async def test_a_lagging_replica_keeps_the_last_copy_and_catches_up_from_damaged_peers(
+    autojump_clock, cluster_text, protocol, away
+):
+    config = small(cluster_text(4) + "read_replica = true\n", protocol, log_bytes=ALL)
+    async with open_cluster(config, PlainLog) as cluster:
+        set_world(cluster)
+        await cluster.start()
+        await append(cluster.replicas["CA"], range(3))
+        await trio.sleep(3)
+        await cluster.stop(name := config.names[away])
+        await trio.sleep(5)
+        await append(cluster.replicas["CA"], range(3, 7))
+        for number, peer in enumerate(cluster.replicas, 3):
+            await damage(cluster, peer, 1)
+            await damage(cluster, peer, number)
+        await cluster.start(name)
+        await trio.sleep(25)
+        assert await readable(cluster.replicas[name]) == list(range(7))
+
+
+@pytest.mark.slow
+async def test_recover_combines_the_whole_log_from_three_damaged_directories(configure):
+    config = configure(3)
+    async with AsyncExitStack() as stack:
+        replicas = [await stack.enter_async_context(opened(config, name, "old", PlainLog)) for name in config.names]
+        await append(replicas[0], range(6))
+        for replica in replicas:
+            await replica.snapshot(fresh=True)
+    for number, name in enumerate(config.names, 2):
+        file = trio.Path("old", name, "records", "data.mdb")
+        await file.write_bytes((await file.read_bytes()).replace(b"<%d>" % number, b"<?>"))
+    assert epaxos.recover([f"old/{name}" for name in config.names], "backup")["substituted"]
+    cluster_id = epaxos.restore("backup", alone := configure(1), "CA", data="new/CA")["cluster_id"]
+    async with opened(replace(alone, cluster_id=cluster_id), "CA", "new", PlainLog) as replica:
+        assert await readable(replica) == list(range(6))
