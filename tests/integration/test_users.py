@@ -244,3 +244,15 @@ async def test_prefixes_hold_before_and_after_an_upgrade(
         assert await ask(f"epaxos call {await ask('epaxos session open')} 1 0 incr a:1") == 3
         await cluster.replicas["VA"].barrier()
         assert [(each.get(b"a:1"), each.get(b"b:1")) for each in cluster.machines.values()] == [(b"3", b"1")] * 2
+
+
+async def test_flush_tells_a_user_with_prefixes_only_of_its_own_keys(site: Site) -> None:
+    root, confined, free = [await site.log_in(user) for user in ("root", "a", "reader")]
+    keys = [f"{prefix}:{number}" for number in range(20) for prefix in "ba"]
+    await root("mset " + " ".join(f"{key} 1" for key in keys))
+    await free("hello 3")
+    for each in free, confined:
+        await each("psubscribe __keyevent@0__:*")
+    await root("flushall")
+    assert [(await confined())[-1] for _ in range(20)] == keys[1::2]
+    assert [(await free())[-1] for _ in keys] == keys

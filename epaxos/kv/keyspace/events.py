@@ -22,5 +22,5 @@ def tell(channels: Channels, key: bytes, event: bytes, *, exists: bool) -> None:
     """Publish that an operation with this event has changed or removed `key`."""
     if not exists and event != ENDED:
         event = REMOVED
-    channels.notify(OF_KEY + key, event)
-    channels.notify(OF_EVENT + event, key)
+    notes = (OF_KEY + key, event, key), (OF_EVENT + event, key, key)
+    channels.notify(notes, is_removal=not exists)

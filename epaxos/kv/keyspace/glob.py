@@ -6,14 +6,17 @@ The stars cut a pattern into parts of fixed length. The earliest match of each p
 from __future__ import annotations
 
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection
 from functools import cached_property
+from operator import itemgetter
 from typing import Final
 
 from epaxos.kv.keyspace.budget import Budget
 
 _STAR, _ANY, _OPEN, _CLOSE, _ESCAPE, _TO = b"*?[]\\-"
 _LITERAL: Final = tuple(b"\\x%02x" % byte for byte in range(256))
+_WILDCARD: Final = re.compile(rb"[*?[\\]")
 _STEPS_A_BYTE: Final = 16
 """The work of compiling a pattern."""
 _COMPARED_A_STEP: Final = 128
@@ -29,7 +32,7 @@ class Glob:
         self._parts = _parts(pattern)
         self._least = sum(map(len, self._parts))
         inner = self._parts[1:-1]
-        self.span = max((1 if all(each[0] == _ESCAPE for each in part) else len(part) for part in inner), default=1)
+        self.span = max((1 if _is_literal(part) else len(part) for part in inner), default=1)
         """The most comparisons for a byte of the text. The search for a part without `?` and classes is linear."""
 
     @cached_property
@@ -57,6 +60,16 @@ class Glob:
             found = part.search(text, found.end(), end)
         return found is not None and parts[-1].match(text, end) is not None
 
+    def select(self, texts: list[bytes]) -> list[bytes]:
+        """Return the matches among sorted texts. A text that lacks a literal part of the pattern costs little."""
+        prefix = _WILDCARD.split(self._pattern, 1)[0]
+        beginning = itemgetter(slice(len(prefix)))
+        texts = texts[bisect_left(texts, prefix) : bisect_right(texts, prefix, key=beginning)]
+        for part, compiled in zip(self._parts[1:], self._compiled[1:], strict=True):
+            if part and _is_literal(part):
+                texts = list(filter(compiled.search, texts))
+        return list(filter(self.matches, texts))
+
 
 def matcher(pattern: bytes) -> Callable[[bytes], bool]:
     """Return a function that tells whether a text matches `pattern`."""
@@ -71,6 +84,10 @@ def matching(budget: Budget, pattern: bytes, texts: Collection[bytes]) -> list[b
     glob = Glob(pattern)
     budget.work(glob.steps(texts))
     return list(filter(glob.matches, texts))
+
+
+def _is_literal(part: list[bytes]) -> bool:
+    return all(each[0] == _ESCAPE for each in part)
 
 
 def _parts(pattern: bytes) -> list[list[bytes]]:

@@ -18,7 +18,7 @@ from epaxos.kv.commands import hashes, lists
 from epaxos.kv.commands.operations import pack_args, py_pack_args, py_unpack_args, unpack_args
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.glob import matcher
+from epaxos.kv.keyspace.glob import Glob, matcher
 from epaxos.kv.keyspace.numbers import format_float, parse_float
 from epaxos.kv.keyspace.store import MAX_MARKS
 from epaxos.kv.machine import OPERATIONS
@@ -239,6 +239,7 @@ def test_the_order_of_keys_is_a_function_of_the_keys(machine: Machine) -> None:
 )
 def test_patterns(pattern: bytes, matched: list[bytes], missed: list[bytes]) -> None:
     matches = matcher(pattern)
+    # SELECT
     assert all(map(matches, matched)) and not any(map(matches, missed))
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import hiredis
 import pytest
 
-from epaxos.kv.keyspace.channels import CHANNEL, Message
+from epaxos.kv.keyspace.channels import CHANNEL, Bundle, Channels, Message
 from tests.support.kv import VERSIONS
 from tests.support.kv_timed import T, ask
 
@@ -47,9 +48,16 @@ class Subscriber:
 
     def __init__(self) -> None:
         self.heard: list[tuple[bytes, ...]] = []
+        self.calls = 0
 
     def on_message(self, message: Message) -> None:
         self.heard.append(message.args)
+        self.calls += 1
+
+    def on_bundle(self, bundle: Bundle) -> None:
+        (reader := hiredis.Reader()).feed(bundle.encoded(2, ()))
+        self.heard += map(tuple, iter(reader.gets, False))
+        self.calls += 1
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -82,3 +90,29 @@ def test_who_follows_no_key_any_more_hears_nothing(version: Any) -> None:
     kv.channels.leave(CHANNEL + b"__keyevent@0__:set", subscriber)
     ask(kv, T, "set a 1")
     assert subscriber.heard == [] and kv.channels.followed == {}
+
+
+KEYS = [f"k{number}" for number in range(1_100)]
+
+
+def subscribers_of(kv: Any, *removal: str) -> list[Subscriber]:
+    """Return subscribers of several kinds, after a batch that flushes all `KEYS` or finds them expired."""
+    ask(kv, T, *(f"set {key} 1" for key in KEYS), *(f"pexpire {key} 5" for key in KEYS if "flushall" not in removal))
+    found = [Subscriber() for _ in range(5)]
+    for name in b"__keyevent@0__:expired", b"__keyevent@0__:del", b"__keyevent@0__:set", b"news":
+        kv.channels.listen(CHANNEL + name, found[0])
+    for each, pattern in zip(found[1:], (b"__key*", b"__keyspace@0__:k1*", b"__keyspace@*__:k?7", b"*"), strict=True):
+        kv.channels.listen_to_pattern(pattern, each)
+    ask(kv, T + 10, *removal)
+    return found
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("removal", ["flushall", f"del {' '.join(KEYS)}"], ids=["flush", "expiry"])
+@pytest.mark.parametrize("then", [(), ("publish news over",), ("set k17 2", "del k17")])
+def test_mass_removal_gives_the_same_messages_in_a_few_calls(version: Any, removal: str, then, monkeypatch) -> None:
+    bundled = subscribers_of(version(), removal, *then)
+    monkeypatch.setattr(Channels, "notify", lambda self, notes, is_removal, notify=Channels.notify: notify(self, notes))
+    single = subscribers_of(version(), removal, *then)
+    assert [each.heard for each in bundled] == [each.heard for each in single]
+    assert single[0].calls >= len(KEYS) and max(each.calls for each in bundled) < 10
