@@ -397,7 +397,7 @@ async def test_a_replica_is_left_once_however_many_commands_it_fails(cluster: Cl
         await stream.send_all(b"-NOQUORUM 1 of 3: not applied\r\n")
         await trio.testing.wait_all_tasks_blocked()
         assert isinstance(first.error, Rejected)
-        await kv.incr("k")
+        await start(nursery, kv, "INCR", "k")
         await stream.send_all(b"-UNKNOWN the deadline passed: may or may not have been applied\r\n")
         await trio.testing.wait_all_tasks_blocked()
         assert isinstance(second.error, Unknown)
@@ -464,10 +464,11 @@ async def test_the_nearest_replica_is_used_again_once_it_serves(
         ca.replica.answer(0)
         await trio.testing.wait_all_tasks_blocked()
         calls = len(cluster.calls)
-        assert await kv.set("k", "v") is True
-        assert ca.replica.commands == 2, "a question and the command"
+        later = await start(nursery, kv, "SET", "k", "v")
+        assert ca.replica.commands == 1, "only the question: the command waits for the earlier one"
         va.replica.answer(1)
-        await under_way.known.wait()
+        await later.known.wait()
+        assert ca.replica.commands == 2
         assert under_way.value == 2, "what is under way ends where it is"
         await trio.sleep(3_600)
         assert len(cluster.calls) == calls, "nobody is asked any more"

@@ -1,0 +1,114 @@
+"""A native client changes its replica while its tasks go on. Times are virtual."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from epaxos.client import Client
+from epaxos.client.link import NOTHING, Link
+from epaxos.errors import Rejected
+from tests.support.silence import World, world
+
+__all__ = ["world"]  # the fixture
+pytestmark = pytest.mark.trio
+
+
+def replica_of(kv: Client) -> str | None:
+    return kv._route._link and kv._route._link.name
+
+
+async def move_away(world: World, kv: Client) -> None:
+    """Make the client use a far replica. It returns to CA within seconds."""
+    for wire in (*world.wires["VA"], *world.wires["IR"]):
+        wire.delay_us = 50_000
+    await kv.set("k", "v")
+    world.mute("CA")
+    await kv.set("k", "v")
+    world.heal("CA")
+    assert replica_of(kv) != "CA"
+
+
+@pytest.mark.parametrize("cause", ["return", "refusal", "crash"])
+async def test_client_keeps_the_order_of_a_key_across_a_move(
+    autojump_clock: MockClock, world: World, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    copies, ask, numbers = Counter[bytes](), Link.ask, itertools.count()
+
+    async def counted(link: Link, data: bytes, **options: object) -> object:
+        outcome = await ask(link, data, **options)
+        copies[data.split()[-1]] += outcome is not NOTHING
+        return Rejected("no_room") if b"refused" in data and link.name == first else outcome
+
+    async def push(count: int, every_s: float = 0.02) -> None:
+        for number in itertools.islice(numbers, count):
+            tasks.start_soon(kv.execute, "RPUSH", "list", number)
+            await (trio.sleep(every_s) if every_s else pass_ticks())
+
+    async def pass_ticks() -> None:
+        for _ in range(3):
+            await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(Link, "ask", counted)
+    async with world.client() as kv:
+        await (move_away(world, kv) if cause == "return" else kv.set("k", "v"))
+        first = replica_of(kv)
+        async with trio.open_nursery() as tasks:
+            if cause == "refusal":
+                world.wires["CA"][0].delay_us = 200_000
+                tasks.start_soon(kv.get, "refused")
+            elif cause == "crash":  # tasks queue up for the connection, and further tasks come while they pass
+                await world.kill("CA")
+                await push(100, every_s=0)
+            while replica_of(kv) in (first, None):
+                await push(1)
+            await push(10)
+        items = await kv.execute("LRANGE", "list", 0, -1)
+    once = [int(each) for each in items if copies[each] == 1]
+    assert len(items) == next(numbers) and len(once) > 10 and once == sorted(once)
+
+
+@pytest.mark.parametrize("behind", ["nothing", "cancelled", "awaited"])
+async def test_client_that_has_moved_waits_for_writes_and_for_no_blocking_command(
+    autojump_clock: MockClock, world: World, behind: str
+) -> None:
+    async with world.client() as kv:
+        await move_away(world, kv)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(kv.execute, "XREAD", "BLOCK", 8_000, "STREAMS", "s", "$")
+            await trio.sleep(0.01)
+            if behind == "awaited":
+                tasks.start_soon(kv.set, "k", "first")
+            elif behind == "cancelled":
+                with trio.move_on_after(0.01):
+                    await kv.set("other", "first")
+            await trio.sleep(4)
+            assert replica_of(kv) == "CA"
+            with trio.fail_after(6 if behind == "awaited" else 1):
+                await kv.set("k", "second")
+        assert await kv.get("k") == b"second"
+
+
+@pytest.mark.parametrize(
+    ("retry_ms", "command", "within_s"), [(30_000, "INCRBY", 2), (0, "INCRBY", 10), (30_000, "EVALSHA", 10)]
+)
+async def test_client_leaves_a_slow_disk_unless_that_loses_an_outcome(
+    autojump_clock: MockClock, world: World, retry_ms: int, command: str, within_s: float
+) -> None:
+    async def write(key: str) -> None:
+        with trio.fail_after(within_s):
+            assert await kv.execute(command, *((sha, 1, key) if command == "EVALSHA" else (key, 1))) == 1
+
+    async with world.client(retry_ms=retry_ms) as kv, trio.open_nursery() as tasks:
+        sha = await kv.execute("SCRIPT", "LOAD", "return redis.call('incr', KEYS[1])")
+        await write("first")
+        world.cluster.disks["CA"].sync_us = 1_000_000
+        for number in range(50):
+            tasks.start_soon(write, f"k{number}")
+            await trio.sleep(0.1)
+            if within_s == 2 and number >= 20:
+                assert replica_of(kv) != "CA"
