@@ -7,6 +7,7 @@ no replica stops, and the next write succeeds. If the outage ends in time, a ret
 import itertools
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -114,12 +115,22 @@ class OwnSession(Program):
                     return int(await propose())
             return int(await propose())
         except epaxos.Rejected as error:
-            if error.reason == "session_closed":  # as errors.md says
+            if error.may_have_applied:
                 raise epaxos.Unknown from error
             raise
 
     async def words(self):
         return [each.decode() for each in self.cluster.machines["CA"].commands]
+
+
+class OneCall(OwnSession):
+    async def writers(self):
+        await catch_up(replica := self.cluster.replicas["CA"])
+
+        async def append(word):
+            return int(await replica.propose(word.encode(), writes=[b"k"], retry_s=PATIENCE_S))
+
+        return [append]
 
 
 class Clients(Program):
@@ -232,7 +243,7 @@ async def replica_stops(program):
 SEQUELS = brief_outage, long_outage_of_all, sessions_end, all_stop_for_long, replica_stops
 
 
-@pytest.fixture(params=[OwnSession, Clients, Sql, Objects])
+@pytest.fixture(params=[OwnSession, OneCall, Clients, Sql, Objects])
 async def program(request, autojump_clock, cluster_text, chance, monkeypatch):
     config = epaxos.Config.parse(cluster_text(3, extra=f"[limits]\nrequest_timeout_ms = {int(1000 * REQUEST_S)}\n"))
     async with open_cluster(config, request.param.machine, seed=chance) as cluster, AsyncExitStack() as stack:
@@ -267,6 +278,22 @@ async def test_outcomes_are_true_for_writes_in_every_phase(autojump_clock, progr
             write()
     await program.check()
     assert any(isinstance(each, epaxos.Unknown) for each in program.outcomes.values())
+
+
+async def test_retries_at_one_replica_add_no_copy_to_the_log(autojump_clock, program):
+    writers, cluster = await program.serving(), program.cluster
+    program.ports.forwards = {each.client: NOWHERE for each in cluster.config.replicas[1:]}
+    table = cluster.replicas["CA"].dispatcher.session_table
+    table.judge = Mock(wraps=table.judge)
+    for peer in ("VA", "IR"):
+        cluster.network.wire(peer, "CA").stall()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(program.write_all, writers, outcomes := [])
+        await trio.sleep(2.5 * REQUEST_S)
+        cluster.network.heal()
+    await trio.sleep(REQUEST_S)
+    assert all(isinstance(each, int) for each in outcomes), outcomes
+    assert table.judge.call_count == len(writers)
 
 
 @pytest.mark.parametrize(

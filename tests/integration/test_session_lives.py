@@ -30,6 +30,10 @@ MUTANTS = {
     "a-far-retry-is-malformed": (SESSION, "number)\n            self._make_room(number)", "number)"),
     "earlier-attempts-are-forgotten": (SESSION, " or session._window.may_have_applied(number)", ""),
     "earlier-programs-are-forgotten": (SESSION, "number <= session._inherited or ", ""),
+    "a-rejected-number-is-used-up": (SESSION, "self._rejected_number(command) or ", ""),
+    "any-command-gets-a-rejected-number": (SESSION, " if each == wanted", ""),
+    "an-error-ends-a-resumed-session": (SESSION, "issubclass(kind, Refused)", "True"),
+    "a-rejection-hides-its-doubt": (SESSION, "error.may_have_applied = True", "pass"),
 }
 """Name -> (module, right text, wrong text)."""
 

@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import pickle
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -14,7 +16,7 @@ from epaxos.machines.interface import PlainLog
 from epaxos.packing import unpack_commands
 from epaxos.sessions.session import CLOSED_RETRIES
 from epaxos.sessions.stamps import WINDOW, stamp_of
-from tests.support.cluster import History, running
+from tests.support.cluster import History, cut_off, running
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import ask, connected, open_sites
 
@@ -82,11 +84,14 @@ async def test_in_a_plain_log_the_same_bytes_under_another_key_are_a_new_entry(a
             assert len([entry async for entry in replica.log(key=key, follow=False)]) == 1
 
 
-@pytest.mark.parametrize("runtime", ["threads", "asyncio", "trio"])
-def test_retries_at_a_stopped_replica_are_unknown_and_then_end(cluster_text, tmp_path, runtime):
+@pytest.fixture
+def opening(cluster_text, tmp_path):
     config = epaxos.Config.parse(cluster_text(1, ports=free_ports(2)))
-    opening = epaxos.open_replica(config, "CA", History, data=tmp_path, log=logging.getLogger("CA"))
+    return epaxos.open_replica(config, "CA", History, data=tmp_path, log=logging.getLogger("CA"))
 
+
+@pytest.mark.parametrize("runtime", ["threads", "asyncio", "trio"])
+def test_retries_at_a_stopped_replica_are_unknown_and_then_end(opening, runtime):
     async def retry():
         if runtime == "threads":
             with opening as replica, replica.session() as session:
@@ -97,8 +102,9 @@ def test_retries_at_a_stopped_replica_are_unknown_and_then_end(cluster_text, tmp
         for _ in range(CLOSED_RETRIES):
             with pytest.raises(epaxos.Unknown):
                 await session.propose(b"applied", number=1)
-        with pytest.raises(epaxos.Rejected, match="closed: an earlier attempt may have taken effect"):
+        with pytest.raises(epaxos.Rejected, match="closed: an earlier attempt may have taken effect") as caught:
             await session.propose(b"applied", number=1)
+        assert caught.value.may_have_applied
 
     if runtime == "threads":
         with suppress(StopIteration):
@@ -146,3 +152,63 @@ async def test_epaxos_call_applies_one_of_two_commands_with_a_number(autojump_cl
                 nursery.start_soon(increment, name)
         assert sorted(replies) == [USED, b":1\r\n"]
         assert len({await ask(sites.call(name), "MGET CA VA") for name in sites.gateways}) == 1
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("number", [None, 1])
+async def test_a_move_past_the_numbers_of_an_earlier_program_is_logged_once(autojump_clock, cluster, number):
+    replica = cluster.replicas["CA"]
+    with patch.object(replica.events, "event") as event:
+        async with replica.session(close=False) as first:
+            for each in reversed([first.take(), first.take()]):
+                await first.propose(b"row", number=each)
+        async with replica.session(resume=(first.id, 0)) as second:
+            assert await second.propose(b"row", number=number) == b"2" and not event.called
+            assert [await second.propose(b"new") for _ in range(2)] == [b"3", b"4"]
+    assert [call.args[0] for call in event.call_args_list] == ["session_number_moved"]
+
+
+@pytest.mark.trio
+async def test_a_resume_at_a_lagging_replica_takes_no_number_of_the_earlier_program(autojump_clock, cluster):
+    async with cluster.replicas["CA"].session(close=False) as first:
+        numbers = [first.take() for _ in range(3)]
+        await first.propose(b"row", writes=[b"a"], number=numbers[1])
+        await trio.sleep(1)
+        cut_off(cluster, "IR")
+        await first.propose(b"row", writes=[b"a"], number=numbers[2])
+    cluster.network.heal()
+    async with cluster.replicas["IR"].session(resume=(first.id, 1)) as second:
+        assert await second.propose(b"row", writes=[b"a"], number=2) == b"1"
+        assert second.take() == 4
+
+
+def test_an_outcome_that_asyncio_has_dropped_stays_for_the_retry(opening):
+    async def main():
+        async with opening as replica, replica.session() as session:
+            before, number = replica.status()["executed"], session.take()
+            call = asyncio.create_task(session.propose(b"first", number=number))
+            await asyncio.sleep(0)
+            while replica.status()["executed"] == before:  # the loop is busy, so the outcome cannot reach its task
+                pass
+            replica.status()
+            call.cancel()
+            assert await session.propose(b"second") == b"2" and call.cancelled()
+            assert await session.propose(b"first, with a new timestamp", number=number) == b"1"
+            await session.propose(b"third")
+            with pytest.raises(epaxos.Applied):
+                await session.propose(b"first", number=number)
+
+    asyncio.run(main())
+
+
+def test_an_error_in_a_thread_leaves_only_a_resumed_session_open(opening):
+    with opening as replica:
+        with replica.session(close=False) as first:
+            resumed = first.id, 0
+        for resume, error, left in ((None, OSError, 1), (resumed, KeyboardInterrupt, 1), (resumed, epaxos.Refused, 0)):
+            with pytest.raises(error), replica.session(resume=resume):
+                raise error
+            assert replica.status()["sessions"] == left
+        with pytest.raises(epaxos.Rejected) as caught, replica.session(resume=resumed) as session:
+            session.propose(b"row", number=1)
+        assert pickle.loads(pickle.dumps(caught.value)).may_have_applied
