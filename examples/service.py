@@ -32,7 +32,12 @@ class Ledger(epaxos.VersionedMachine):
         self.balances: dict[str, int] = {}
 
     def apply(self, command: bytes) -> bytes:
-        account, amount = json.loads(command)
+        try:
+            account, amount = json.loads(command)
+        except (ValueError, TypeError, RecursionError):
+            account = amount = None
+        if not isinstance(account, str) or not (amount is None or (type(amount) is int and abs(amount) <= 10**9)):
+            raise epaxos.Refused("expected an account and a whole amount")
         balance = self.balances.get(account, 0)
         if amount is not None:
             balance += booked(amount, self.version_in_force)
@@ -64,8 +69,9 @@ async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
             db.executemany(insert, ((f"opening {a}", checkpoint, a, n, False) for a, n in copy.balances.items()))
     try:
         async for entry in replica.log(checkpoint=checkpoint):
-            account, amount = json.loads(entry.payload)
-            amount = booked(amount, entry.machine_version)
+            account, amount = (None, None) if entry.refused else json.loads(entry.payload)
+            if amount is not None:
+                amount = booked(amount, entry.machine_version)
             with db:
                 db.execute(insert, (entry.id, entry.checkpoint, account, amount, entry.refused))
     except epaxos.LogTruncated as error:
@@ -93,12 +99,13 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/accounts/{account}")
 async def pay(account: str, amount: Annotated[int, Query(ge=-(10**9), le=10**9)]) -> int:
-    return int(await app.state.replica.propose(json.dumps([account, amount]).encode(), writes=[account.encode()]))
+    command = json.dumps([account, amount]).encode()
+    return int(await app.state.replica.propose(command, writes=[account.encode()], retry_s=30))
 
 
 @app.get("/accounts/{account}")
 async def balance(account: str) -> int:
-    return int(await app.state.replica.read(json.dumps([account, None]).encode(), reads=[account.encode()]))
+    return int(await app.state.replica.read(json.dumps([account, None]).encode(), reads=[account.encode()], retry_s=30))
 
 
 @app.get("/accounts/{account}/statement")
@@ -113,4 +120,5 @@ async def statement(account: str) -> Any:
 async def failed(request: Request, error: epaxos.EpaxosError) -> JSONResponse:
     """409: refused by the ledger. 503: not applied, so try again. 504: perhaps applied."""
     codes = {epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.Unknown: 504}
-    return JSONResponse({"detail": str(error)}, codes.get(type(error), 500))
+    code = next((code for kind, code in codes.items() if isinstance(error, kind)), 500)
+    return JSONResponse({"detail": str(error)}, code)
