@@ -47,11 +47,8 @@ async def test_client_keeps_the_order_of_a_key_across_a_move(
     async def push(count: int, every_s: float = 0.02) -> None:
         for number in itertools.islice(numbers, count):
             tasks.start_soon(kv.execute, "RPUSH", "list", number)
-            await (trio.sleep(every_s) if every_s else pass_ticks())
-
-    async def pass_ticks() -> None:
-        for _ in range(3):
-            await trio.lowlevel.checkpoint()
+            for _ in range(3):  # the tasks of one round of trio's scheduler have no order
+                await trio.sleep(every_s / 3)
 
     monkeypatch.setattr(Link, "ask", counted)
     async with world.client() as kv:

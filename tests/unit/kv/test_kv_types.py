@@ -239,7 +239,7 @@ def test_the_order_of_keys_is_a_function_of_the_keys(machine: Machine) -> None:
 )
 def test_patterns(pattern: bytes, matched: list[bytes], missed: list[bytes]) -> None:
     matches = matcher(pattern)
-    # SELECT
+    assert Glob(pattern).select(sorted(matched + missed)) == sorted(matched)
     assert all(map(matches, matched)) and not any(map(matches, missed))
 
 
