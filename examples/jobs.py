@@ -7,8 +7,7 @@ python jobs.py IR work bob
 
 import json
 import sys
-from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
 
 import trio
 
@@ -56,31 +55,14 @@ class Jobs(epaxos.VersionedMachine):
 
 
 async def work(replica: epaxos.Replica, worker: str) -> None:
-    """Take a job for each one that was put. In a session a command can be sent again and takes effect once."""
-    seen = 0
-    while True:
-        try:
-            async with replica.session() as session:
-                async for entry in replica.log(after=seen):
-                    if entry.payload.startswith(b"put "):
-                        take = partial(session.propose, b"take " + worker.encode(), number=session.take())
-                        number, _, job = (await surely(take)).partition(" ")
-                        if job:
-                            print(worker, "has", job, flush=True)
-                            await surely(partial(replica.propose, b"done " + number.encode()))  # a copy is harmless
-                    seen = entry.cursor
-        except epaxos.Rejected as error:
-            if error.reason != "session_closed":  # as after an hour without a job: the next session goes on from here
-                raise
-
-
-async def surely(propose: Callable[..., Awaitable[bytes]]) -> str:
-    """Propose again until the outcome is known, and return the reply."""
-    while True:
-        try:
-            return (await propose(writes=QUEUE)).decode()
-        except epaxos.Unknown:
-            print("no answer yet", file=sys.stderr)
+    """Take a job for each one that was put. With `retry_s`, a `take` whose reply is lost takes no second job."""
+    async for entry in replica.log():
+        if entry.payload.startswith(b"put "):
+            taken = await replica.propose(f"take {worker}".encode(), writes=QUEUE, retry_s=3600)
+            number, _, job = taken.decode().partition(" ")
+            if job:
+                print(worker, "has", job, flush=True)
+                await replica.propose(f"done {number}".encode(), writes=QUEUE, retry_s=3600)
 
 
 async def main(name: str, verb: str, *words: str) -> None:
@@ -89,8 +71,8 @@ async def main(name: str, verb: str, *words: str) -> None:
         if verb == "work":
             await work(replica, *words)
         for job in words:
-            await replica.propose(f"put {job}".encode(), writes=QUEUE)
-        waiting, _, taken = json.loads(await replica.read(b"list", reads=QUEUE))
+            await replica.propose(f"put {job}".encode(), writes=QUEUE, retry_s=300)
+        waiting, _, taken = json.loads(await replica.read(b"list", reads=QUEUE, retry_s=300))
         print(len(waiting), "wait,", len(taken), "are being done", flush=True)
         await trio.sleep_forever()
 

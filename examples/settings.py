@@ -71,9 +71,11 @@ async def main(name: str, verb: str, *words: str) -> None:
         command = " ".join((verb, *words)).encode()
         key = command.split(b" ")[1]  # as `apply` finds it, even if the first word has a space
         if verb == "set":
-            print("it was", (await replica.propose(command, writes=[key])).decode() or "not set", flush=True)
+            before = await replica.propose(command, writes=[key], retry_s=300)
+            print("it was", before.decode() or "not set", flush=True)
         else:
-            print(words[0], "is", (await replica.read(command, reads=[key])).decode() or "not set", flush=True)
+            value = await replica.read(command, reads=[key], retry_s=300)
+            print(words[0], "is", value.decode() or "not set", flush=True)
         await trio.sleep_forever()
 
 
