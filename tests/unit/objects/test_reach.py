@@ -165,6 +165,6 @@ def test_a_replica_names_another_reach_but_not_the_mark_of_0_4_0(guards):
     other, own = guards("116", "200")[1], guards()[1]
     supervision = Supervision.__new__(Supervision)
     supervision._schema = schema_of(sys.modules["office_of_test"].Office)
-    ((_, text),) = supervision._differences("sell", other, "at VA")
+    ((_, text),) = supervision._differences("sell", other, "at VA", 10)
     assert "Office.sell has the same version and other helpers, validators or defaults at VA" in text
-    assert not list(supervision._differences("sell", own.rpartition(" ")[0], "at VA"))
+    assert not list(supervision._differences("sell", own.rpartition(" ")[0], "at VA", 10))

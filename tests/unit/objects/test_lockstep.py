@@ -1,0 +1,116 @@
+"""`lockstep`: what changes the revisions, what must not, and the calls of earlier cluster versions."""
+
+import subprocess
+import sys
+
+import pytest
+
+from epaxos.machines.interface import OtherCode
+from epaxos.objects.commands import Header, command_of
+from epaxos.objects.machine import ObjectMachine
+from epaxos.objects.schema import schema_of
+from epaxos.testing import MachineFault, check_versions
+from tests.support.type_deploys import CHANGES, FAMILIES, WITHOUT, edited, release, source_of
+
+SETTINGS = "class Kind(", "@dataclasses.dataclass\nclass Settings:\n    site: str = 'CA'\nclass Kind("
+
+
+def shop(*texts, family="dataclass"):
+    return release(edited(source_of(family), texts))
+
+
+def revision(*texts, family="dataclass"):
+    return schema_of(shop(*texts, family=family)).revisions["edit"]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_each_change_of_a_type_gives_another_revision(family):
+    assert len({revision(*texts, family=family) for texts in ((), *CHANGES.values())}) == 1 + len(CHANGES)
+
+
+def test_constraints_attributes_and_migrations_give_another_revision():
+    fields = "ge=0", "ge=1", "alias='n'", "exclude=True", "allow_inf_nan=False"
+    changes = [
+        (),
+        *(("size: int = 0", f"size: int = pydantic.Field(0, {each})") for each in fields),
+        *(("size: int", f"size: list[typing.Annotated[int, pydantic.Field(gt={each})]]") for each in (0, 1)),
+        *(("size: int", f"size: list[pydantic.conint(lt={each})]") for each in (0, 1)),
+        *(("size: int = 0", f"size: int = 0; _hits: int = {each}") for each in (0, 1)),
+        *(("dict(), dict()", f"dict(), dict(); self.limit = {each}") for each in (0, 1)),
+        ("BaseModel", "BaseModel, extra='allow'"),
+        ("Replicated, ", "Replicated, migrations=[print]"),
+        ("Replicated, ", "Replicated, stored_as={'Order.grade': 'rank'}", "rank: int", "grade: int"),
+        ("price = bonus", "snapshot_version = 1; price = bonus"),
+    ]
+    assert len({revision(*texts, family="model") for texts in changes}) == len(changes)
+
+
+def test_type_that_no_code_names_counts_without_its_defaults():
+    assert revision(*SETTINGS) == revision(*SETTINGS, "'CA'", "'VA'") != revision(*SETTINGS, "site:", "town:")
+    named = *SETTINGS, "changes):", "changes: list[Settings]):"
+    assert revision(*named) != revision(*named, "'CA'", "'VA'")
+
+
+def test_revision_ignores_imports_and_transient_attributes():
+    imports = "import attrs", "from http import HTTPStatus\nfrom epaxos import Config\nimport attrs"
+    local = "Replicated, ", "Replicated, transient=['at']", "dict(), dict()", "dict(), dict(); self.at = id(self)"
+    assert revision(*imports) == revision(*local) == revision()
+
+
+def test_revisions_are_those_that_logs_have():
+    assert {family: revision(family=family) for family in FAMILIES} == {
+        "dataclass": "1+58c15b124ceca809(0)",
+        "tuple": "1+c236ceda064f84cb(0)",
+        "model": "1+212e098eb2e69e9b(0)",
+        "converted": "1+5f90d7b16e998eb9(0)",
+    }
+
+
+@pytest.mark.slow
+def test_revision_is_the_same_in_every_process():
+    source = edited(source_of("model"), ("Decimal(1)", "frozenset('abcdef')"))
+    code = f"{source}\nfrom epaxos.objects.schema import schema_of\nprint(schema_of(Shop).revisions['edit'])"
+    for seed in "12":
+        found = subprocess.check_output([sys.executable, "-c", code], env={"PYTHONHASHSEED": seed}, text=True)
+        assert found.strip() == schema_of(release(source)).revisions["edit"]
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        "lockstep = 1",
+        "lockstep = property(lambda self: True)",
+        "@epaxos.writes\n    def lockstep(self): pass",
+        "lockstep = True\n    def end(self): self.lockstep = False",
+        "lockstep = True\n    mode = property(lambda self: self.lockstep)",
+    ],
+)
+def test_member_of_the_program_called_lockstep_is_not_the_option(member):
+    assert revision("lockstep = True", member) == "1(0)"
+
+
+def test_lockstep_counts_only_in_calls_of_cluster_version_10():
+    def run(maker, runner, version):
+        schema, machine = schema_of(maker), ObjectMachine(runner)
+        machine.apply(machine.revisions.next_switch(schema.revisions_at(version))[0])
+        call, keys = schema.methods["edit"].encode((0, 0, "MAIL", {}), {})
+        header = Header(1, bytes(16), keys, False, schema.signatures([call]), schema.marks, True, version)
+        machine.apply(command_of([call], header))
+        return machine.state.results
+
+    plain, locked, grown = shop(*WITHOUT), shop(), shop(*CHANGES["new field"])
+    assert run(locked, locked, 10)
+    for pair in (plain, locked), (locked, plain), (locked, grown):
+        assert run(*pair, 9)
+        with pytest.raises(OtherCode, match="`lockstep` types"):
+            run(*pair, 10)
+
+
+@pytest.mark.parametrize(("option", "advice"), [((), "will pause"), (WITHOUT, "Set `lockstep = True`")])
+def test_check_versions_pins_the_types_unless_the_pins_lack_them(option, advice):
+    texts = "epaxos.writes", "epaxos.reads", *option  # a method without a source file cannot be pinned
+    old, new = shop(*texts), shop(*texts, *CHANGES["new member"])
+    check_versions(old, pins := {"(types)": schema_of(old).types_hash(old())[:8]})
+    check_versions(new, {})
+    with pytest.raises(MachineFault, match=advice):
+        check_versions(new, pins)
