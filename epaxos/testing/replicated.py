@@ -19,6 +19,7 @@ from epaxos.objects.commands import SEED_BYTES, Header
 from epaxos.objects.decided import RUNNING, Decided, KeyClock
 from epaxos.objects.replicated import Replicated
 from epaxos.objects.schema import schema_of
+from epaxos.objects.values import encoder_of
 from epaxos.testing.checkers.objects import Recorded, SortingMachine, record, reversed_order
 from epaxos.testing.machines import COUNT, SHOWN_BYTES, MachineFault, MachineReport, Make, apply, check_machine, save
 
@@ -111,9 +112,33 @@ def _place(frame: FrameType) -> str:
 class _Checked(SortingMachine):
     def frozen_view(self) -> Iterable[bytes]:
         try:
-            return super().frozen_view()
+            frozen = super().frozen_view()
+            self._check_arrays()
         except TypeError as error:
             raise MachineFault("save", str(error)) from None
+        return frozen
+
+    def _check_arrays(self) -> None:
+        """A replica only warns of a lost `dtype` or `shape`, since it cannot tell those from a cache."""
+        codec = self._schema.codec
+
+        def check(array: Any) -> None:
+            if _array_type(copy := codec.loads(codec.dumps(array))) != _array_type(array):
+                lost = f"{_array_type(array)} would come back as {_array_type(copy)}"
+                raise TypeError(f"a {type(array).__name__} needs a converter that brings back its type: {lost}")
+
+        if arrays := {kind: form._replace(check=check) for kind, form in codec.forms.items() if _is_array(kind)}:
+            self.stored.digests(encoder_of(codec.forms | arrays))
+
+
+def _is_array(kind: type) -> bool:
+    return hasattr(kind, "__array__") and not hasattr(kind, "__del__")
+
+
+def _array_type(array: Any) -> dict[str, object]:
+    if hasattr(type(array), "dtype"):
+        return {"dtype": str(array.dtype), "shape": getattr(array, "shape", None)}
+    return {"dtypes": [str(each) for each in getattr(array, "dtypes", ())]}
 
 
 @contextmanager

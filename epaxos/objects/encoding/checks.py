@@ -31,11 +31,14 @@ from epaxos.objects.encoding.forms import (
     slots_of,
     unstored_reader,
 )
+from epaxos.objects.encoding.likeness import is_converted
 
 BATCH_VALUES: Final = 64
 """The number of values in one dry run. An object that they share is copied once."""
 COPIES_MAX: Final = 4
 """The dry runs of a snapshot may encode this many times its size. Beyond that, the whole state gets one run."""
+SMALL_BYTES: Final = 1 << 16
+"""A smaller state with converted values gets one more dry run as a whole, which sees what its attributes share."""
 
 Check = Callable[[Any], object]
 
@@ -141,8 +144,10 @@ class CallCheck(Losses):
 class SnapshotCheck(Losses):
     """Checks one snapshot. It notes a loss and lets the encoder go on, since a backup from memory is written anyway."""
 
-    def __init__(self, forms: Mapping[type, Form], runner: DryRunner) -> None:
-        self._runner = runner
+    def __init__(self, forms: Mapping[type, Form], runner: DryRunner, warn: Callable[[str], object] | None) -> None:
+        """With `warn`, the first converted values of each attribute and class are a sample for `likeness.py`."""
+        self._runner, self._warn = runner, warn
+        self._sampled = {kind for kind, form in forms.items() if warn and is_converted(form)}
         self.loss = ""
         """The first reason why the state would not come back, with its attribute. Empty if none is known."""
         self._reason = ""
@@ -160,6 +165,12 @@ class SnapshotCheck(Losses):
 
     refuse = lose
 
+    def doubt(self, why: str) -> None:
+        """Warn of the first doubt."""
+        if warn := self._warn:
+            self._warn = None
+            warn(why)
+
     def end_attribute(self, place: str, value: Any) -> None:
         """Take note that all values since the last call belong to this attribute."""
         if self._reason and not self.loss:
@@ -175,24 +186,28 @@ class SnapshotCheck(Losses):
         groups, attributes, self._groups, self._attributes = self._groups, self._attributes, [], []
         if self.loss or not groups:
             return
-        left_bytes = COPIES_MAX * sum(map(len, chunks))
+        size_bytes, has_sample = sum(map(len, chunks)), any(type(group[0]) in self._sampled for _, group in groups)
+        left_bytes = COPIES_MAX * size_bytes
         with suppress(ValueError):  # a long chain of values is too deep, unless it is encoded in the order of the state
             for each in self._batches(groups):
                 if (left_bytes := left_bytes - each.encoded_bytes) < 0:
                     break
                 yield each
             else:
-                return
+                if not has_sample or size_bytes > SMALL_BYTES:
+                    return
+                groups = []
         subjects, values = zip(*attributes, *((name, each) for name, group in groups for each in group), strict=True)
         with suppress(HasFinalizer):
-            yield self._runner.prepare(values, subjects)
+            yield self._runner.prepare(values, subjects, is_sample=has_sample)
 
     def _batches(self, groups: list[tuple[str, list[Any]]]) -> Iterator[DryRun]:
         for subject, values in groups:
             with suppress(HasFinalizer):
                 for at in range(0, len(values), BATCH_VALUES):
                     batch = values[at : at + BATCH_VALUES]
-                    yield self._runner.prepare(batch, [subject] * len(batch))
+                    is_sample = not at and type(batch[0]) in self._sampled
+                    yield self._runner.prepare(batch, [subject] * len(batch), is_sample=is_sample)
 
     def run(self, dry_run: DryRun) -> None:
         """Make one of the dry runs, unless a loss is known already."""

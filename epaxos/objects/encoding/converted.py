@@ -2,11 +2,14 @@
 
 A converter cannot check itself. If it omits `Crew.hours`, a crew and its copy convert to the same value, and yet a
 restarted replica has lost the hours. Only declared fields count, since any other attribute may be a cache.
+`likeness.py` warns of the rest.
 """
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,24 +42,31 @@ def is_at_default(value: Any, name: str) -> bool:
     return False
 
 
-def _is_of(kind: type, module: str, *classes: str) -> bool:
-    return issubclass(kind, tuple(getattr(sys.modules.get(module), each, ()) for each in classes))
+def is_left_out(value: Any, name: str, convert: Callable[[Any], Any]) -> bool:
+    """True if a converter does not write a field: with other values in that field, it gives the same or more items."""
+    slot, written = getattr(type(value), name, None), convert(value)
+
+    def converted_with(item: object) -> Any:
+        if inspect.ismemberdescriptor(slot):
+            slot.__set__(probe, item)
+        else:
+            vars(probe)[name] = item
+        return convert(probe)
+
+    with suppress(Exception):  # a converter that raises has read the field
+        if (probe := copy.copy(value)) is not value:
+            if (other := converted_with(object())) == written:
+                return bool(converted_with(None) == written)
+            return type(other) in (list, tuple, dict) and len(other) > len(written) and is_at_default(value, name)
+    return False
 
 
 def is_array(kind: type) -> bool:
-    """True for the arrays of numpy."""
-    return _is_of(kind, "numpy", "ndarray")
+    """True for the arrays of numpy, whose `writeable` flag a snapshot stores."""
+    return issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ()))
 
 
-def content_reader(kind: type) -> Callable[[Any], dict[str, Any]] | None:
-    """Return a function that reads what the converter of `kind` must bring back. None if that is unknown."""
-    if is_array(kind):
-        return lambda array: {"dtype": array.dtype.str, "shape": array.shape}  # `remarks.py` restores `writeable`
-    if _is_of(kind, "pandas", "DataFrame"):
-        return lambda frame: {"dtypes": [str(each) for each in frame.dtypes]}
-    if _is_of(kind, "pandas", "Series"):
-        return lambda series: {"dtype": str(series.dtype)}
-    if _is_of(kind, "sortedcontainers", "SortedDict", "SortedList", "SortedSet"):
-        return lambda items: {"key": items.key is not None, "order": list(items)}
+def fields_reader(kind: type) -> Callable[[Any], dict[str, Any]] | None:
+    """Return a function that reads what the converter of `kind` must bring back. None if the class declares nothing."""
     names = [name for name, counts in declared_fields(kind).items() if counts]
     return (lambda value: {name: getattr(value, name, None) for name in names}) if names else None

@@ -15,10 +15,11 @@ from typing import Any, NamedTuple, NoReturn
 import cbor2
 
 from epaxos.objects.commands import array_of
-from epaxos.objects.encoding.converted import content_reader
+from epaxos.objects.encoding.converted import fields_reader
 from epaxos.objects.encoding.decoder import Decoder, Forms
 from epaxos.objects.encoding.encoder import PyEncoder
 from epaxos.objects.encoding.forms import CONVERTED, Form, Losses, UnknownType, unstored_reader
+from epaxos.objects.encoding.likeness import likenesses
 
 MakeEncoder = Callable[[Mapping[type, Form]], PyEncoder]
 
@@ -43,6 +44,8 @@ class DryRun(NamedTuple):
     """For each value, the digest of the attributes that its setters or converter must bring back, such as `_price`."""
     encoded_bytes: int
     """The size of `data`, or of one value's such attributes if that is larger: a converter may omit a shared table."""
+    likenesses: Sequence[int]
+    """Those of `likeness.py`. Empty unless these values are a sample."""
 
 
 class DryRunner:
@@ -50,16 +53,16 @@ class DryRunner:
 
     def __init__(self, forms: Mapping[type, Form], named: Forms, make_encoder: MakeEncoder) -> None:
         """`named` has the forms that build the copies."""
-        self._named = named
+        self._forms, self._named = forms, named
         uncopied = {kind: form._replace(check=forbid_copy) for kind, form in forms.items() if hasattr(kind, "__del__")}
         self._encoder = make_encoder({**forms, **uncopied})
         self._contents = {
-            kind: read for kind, form in forms.items() if form.tag == CONVERTED and (read := content_reader(kind))
+            kind: read for kind, form in forms.items() if form.tag == CONVERTED and (read := fields_reader(kind))
         }
         managed = {kind: unstored_reader(kind, form) for kind, form in forms.items() if form.managed}
         self._readers = managed | self._contents
 
-    def prepare(self, values: Sequence[Any], subjects: Sequence[str]) -> DryRun:
+    def prepare(self, values: Sequence[Any], subjects: Sequence[str], *, is_sample: bool = False) -> DryRun:
         """Encode the values. Raises HasFinalizer, and as the encoder."""
         readers = self._readers
         unstored = {at: readers[type(value)](value) for at, value in enumerate(values) if type(value) in readers}
@@ -73,7 +76,8 @@ class DryRunner:
                 encoded_bytes = max(encoded_bytes, len(chunk))
             except (TypeError, ValueError):
                 of_unstored[at] = self._encoder.encode(dict(self._digests_or_types(attributes)))[1]
-        return DryRun(subjects, data, array("Q", digests), of_unstored, encoded_bytes)
+        sample = likenesses(values, self._forms) if is_sample else ()
+        return DryRun(subjects, data, array("Q", digests), of_unstored, encoded_bytes, sample)
 
     def _digests_or_types(self, attributes: Mapping[str, Any]) -> Iterator[tuple[str, int | str]]:
         """A setter may keep something that has no encoding, such as a compiled pattern. Only its type is compared."""
@@ -92,7 +96,7 @@ class DryRunner:
                 copies.append(decoder.restore(plain))
                 if decoder.has_misfits:
                     break  # the encoder raises the reason
-            after = self.prepare(copies, before.subjects)
+            after = self.prepare(copies, before.subjects, is_sample=bool(before.likenesses))
         except Exception as error:  # noqa: BLE001  # a setter or `__hash__` is code of the program
             losses.refuse(f"{before.subjects[at]} could not be loaded: {reason_of(error)}")
             return
@@ -105,6 +109,13 @@ class DryRunner:
                 losses.lose(f"{subject} needs a converter that brings back each of: {', '.join(read(copies[at]))}")
             else:
                 losses.lose(f"{subject} has an attribute that is no field, and that its setters do not bring back")
+        for subject, one, other in zip(before.subjects, before.likenesses, after.likenesses, strict=False):
+            if one != other:
+                losses.doubt(
+                    f"{subject} would differ after a restart, since a converter loses an attribute, a type or an "
+                    "order, or copies a shared object. Correct the converter, unless no method depends on that"
+                )
+                break  # the walks are out of step from here on
 
     def _encode_once(self, value: Any) -> object:
         return next(self._encoder.encode_shared([value]))
