@@ -5,6 +5,8 @@ import epaxos
 
 
 class Ledger(epaxos.Replicated):
+    lockstep = True  # writes pause during a deploy that changes a type
+
     def __init__(self) -> None:
         self.balances: dict[str, int] = {}
 
