@@ -74,7 +74,7 @@ async def burst(cluster, rng, count, retry_s):
     site, handle = rng.choice(cluster.voters), next(cluster.tickets)
     send = with_retry_s if site.is_current and rng.random() < 0.5 else with_a_number
     await site.insist("session", handle=handle)
-    cluster.say(f"  {site.name} sends {count} commands, {send.__name__.replace('_', ' ', 1)}")
+    cluster.say(f"  {site.name} sends {count} commands ({send.__name__})")
     await for_each([new_write(cluster, rng, LARGE_BYTES) for _ in range(count)], send)
 
 
