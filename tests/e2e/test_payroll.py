@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
@@ -15,7 +16,7 @@ from epaxos.bench.harness.ports import free_ports
 pytestmark = pytest.mark.e2e
 
 KILLED_AT_STEP = """
-import itertools, os, runpy, signal, sys, threading
+import itertools, os, runpy, signal, sys
 last, steps, examples = int(sys.argv.pop(1)), itertools.count(), sys.argv.pop(1)
 
 def trace(frame, event, _):
@@ -27,7 +28,7 @@ def trace(frame, event, _):
 
 sys.path.insert(0, examples)
 from epaxos import open_replica  # an import is slow while it is traced
-sys.settrace(trace), threading.settrace(trace)
+sys.settrace(trace)
 runpy.run_path(examples + "/payroll.py", run_name="__main__")
 """
 
@@ -44,10 +45,10 @@ def test_payroll_pays_each_line_once_after_a_kill_at_any_step(repository, tmp_pa
         line = [sys.executable, "-c", KILLED_AT_STEP, str(step), examples, "CA", payments]
         done = subprocess.run(line, cwd=folder, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode in (0, -signal.SIGKILL), done.stderr
+        monkeypatch.chdir(folder)
+        trio.run(program["main"], "CA", str(payments))
         with epaxos.open_replica(config, "CA", program["Ledger"], data=folder / "CA", log=log) as replica:
-            program["pay_all"](replica, str(payments))
             assert replica.read(b"alice") == b"20", f"after a kill at step {step}"
         if done.returncode == 0:
             break
-    print(step, "kills")
     assert step > 30 and done.stdout.endswith("\n3 20\n")
