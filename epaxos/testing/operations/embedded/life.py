@@ -161,7 +161,8 @@ class Life(World):
         after = next(reversed(journal.due(key)), "")
         try:
             command = item.encode().ljust(size_bytes)
-            result = (await replica.propose(command, writes=[key.encode()])).decode()  # as `append` does
+            retry_s = 25 if len(journal.sent) % 3 == 0 else None
+            result = (await replica.propose(command, writes=[key.encode()], retry_s=retry_s)).decode()  # as `append`
         except epaxos.Rejected:
             check_alive()
             journal.rejected.add(item)

@@ -1,0 +1,153 @@
+"""`retry_s` of `propose`, `append` and `read`. `test_retries_under_faults.py` adds a fault at every step."""
+
+import asyncio
+import logging
+from functools import partial
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.bench.harness.ports import free_ports
+from epaxos.machines.interface import PlainLog
+from epaxos.sessions.stamps import RESULT_BYTES, WINDOW
+from tests.support.cluster import DELAY_US, History, at_step, caught_up, cut_off, running, small, until, write
+
+
+async def gather(results, call, *args, **options):
+    try:
+        results.append(await call(*args, **options))
+    except epaxos.EpaxosError as error:
+        results.append(error)
+
+
+async def lose_replies(cluster):
+    """Let the proposals of CA reach its peers, and cut it off before they answer."""
+    await trio.sleep(1.5 * DELAY_US / 1e6)
+    cut_off(cluster, "CA")
+
+
+@pytest.mark.trio
+async def test_retry_s_waits_for_a_quorum_without_polling_or_is_rejected(autojump_clock, cluster):
+    replica, results = cluster.replicas["CA"], []
+    await replica.propose(b"first", retry_s=5)
+    await cluster.stop("VA", "IR")
+    await until(lambda: replica.dispatcher.driver.engine.is_cut_off)
+    for call in (partial(replica.propose, b"hasty"), partial(replica.read, b"?")):
+        with pytest.raises(epaxos.Rejected, match="deadline") as caught:
+            await call(retry_s=3)
+        assert not caught.value.may_have_applied
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(replica.read, b"?", retry_s=60))
+        for _ in range(100):
+            nursery.start_soon(partial(gather, results, replica.propose, b"patient", retry_s=60))
+        with at_step(5_000, lambda: None) as polling:
+            await trio.sleep(15)
+        await cluster.start("VA")
+    assert sorted(map(int, results)) == list(range(2, 102)) and not polling.injected
+
+
+@pytest.mark.trio
+async def test_retry_s_serves_calls_beyond_the_window_in_turn(autojump_clock, cluster):
+    async def call(key):
+        for _ in range(2):
+            await cluster.replicas["CA"].propose(key, writes=[key], retry_s=60)
+
+    await call(b"first")
+    async with trio.open_nursery() as nursery:
+        for number in range(count := WINDOW + 100):
+            nursery.start_soon(call, b"%d" % number)
+    ran = cluster.machines["CA"].commands[2:]
+    assert len(ran) == 2 * count and len(set(ran[: 2 * WINDOW])) == count
+
+
+@pytest.mark.trio
+async def test_retry_s_takes_one_round_trip_on_different_keys(autojump_clock, cluster):
+    for _ in range(2):
+        await trio.sleep(1)
+        began_s = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for number, replica in enumerate([*cluster.replicas.values()] * 64):
+                nursery.start_soon(partial(replica.propose, b"x", writes=[b"%d" % number], retry_s=60))
+    assert trio.current_time() - began_s < 3 * DELAY_US / 1e6
+
+
+@pytest.mark.trio
+async def test_retry_s_replaces_an_expired_session_and_ends_it_with_the_block(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), session_idle_ms=2_000), PlainLog) as cluster:
+        replica, peer = cluster.replicas["CA"], cluster.replicas["VA"]
+        await replica.append(b"before", key=b"k", retry_s=60)
+        await until(lambda: not replica.status()["sessions"])
+        await replica.append(b"after", key=b"k", retry_s=60)
+        assert [entry.payload async for entry in peer.log(key=b"k", follow=False)] == [b"before", b"after"]
+        assert peer.status()["sessions"] == 1
+        await cluster.stop("CA")
+        await peer.barrier()
+        assert peer.status()["sessions"] == 0
+        with pytest.raises(epaxos.Rejected, match="closed"):
+            await replica.append(b"late", retry_s=60)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("keys", ["writes", "reads"])
+async def test_retry_s_gets_its_result_across_a_fetch_of_the_state(autojump_clock, cluster_text, keys):
+    async with running(small(cluster_text(3)), lambda: History) as cluster:  # a factory, for the restart
+        replica, results = cluster.replicas["CA"], []
+        await replica.propose(b"first", retry_s=60)
+        before = replica.incarnation
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(gather, results, replica.propose, b"once", retry_s=120, **{keys: iter([b"k"])}))
+            await lose_replies(cluster)
+            await trio.sleep(12)
+            await write(cluster, "VA", 0, 60)
+            cluster.network.heal()
+        await caught_up(cluster)
+        assert replica.incarnation > before and results == [b"2"]
+        assert replica.machine.commands.count(b"once") == cluster.replicas["VA"].machine.commands.count(b"once") == 1
+
+
+@pytest.mark.trio
+async def test_retry_s_raises_applied_for_a_long_result_only_after_a_retry(autojump_clock, make_config):
+    class Wordy(History):
+        def apply(self, command):
+            return super().apply(command) + bytes(RESULT_BYTES)
+
+    async with running(make_config(3), Wordy) as cluster:
+        replica, results = cluster.replicas["CA"], []
+        assert len(await replica.propose(b"first", retry_s=60)) > RESULT_BYTES
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(gather, results, replica.propose, b"second", retry_s=60))
+            await lose_replies(cluster)
+            await trio.sleep(12)
+            await cluster.replicas["VA"].barrier()
+            cluster.network.heal()
+        assert isinstance(results[0], epaxos.Applied) and replica.machine.commands == [b"first", b"second"]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("retry_s", [2, 35])
+async def test_retry_s_is_unknown_when_its_time_ends_after_a_proposal(autojump_clock, cluster, retry_s):
+    await cluster.replicas["CA"].propose(b"first", retry_s=60)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lose_replies, cluster)
+        began_s = trio.current_time()
+        with pytest.raises(epaxos.Unknown, match=f"within {retry_s} s"):
+            await cluster.replicas["CA"].propose(b"second", retry_s=retry_s)
+    assert trio.current_time() - began_s == pytest.approx(retry_s)
+
+
+def test_retry_s_works_under_threads_and_asyncio_and_checks_its_value(cluster_text, tmp_path):
+    config = epaxos.Config.parse(cluster_text(1, ports=free_ports(2)))
+    opening = partial(epaxos.open_replica, config, "CA", History, data=tmp_path, log=logging.getLogger("CA"))
+    with opening() as replica:
+        assert replica.propose(b"first", retry_s=60) == replica.read(b"?", retry_s=60) == b"1"
+        for call in (replica.propose, replica.append, replica.read):
+            for wrong in (0, -1, float("nan"), "60"):
+                with pytest.raises(ValueError, match="retry_s"):
+                    call(b"wrong", retry_s=wrong)
+
+    async def main():
+        async with opening() as replica:
+            assert await replica.propose(b"second", retry_s=60) == await replica.read(b"?", retry_s=60) == b"2"
+
+    asyncio.run(main())
