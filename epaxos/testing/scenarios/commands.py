@@ -13,7 +13,7 @@ from typing import Any, Final
 from epaxos.command import MAX_ENTRIES, READ, Command
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT, pack_switch
-from epaxos.engine.submission import Backlog, Clock, Limits
+from epaxos.engine.submission import NO_CLIENT, Backlog, Clock, Limits
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.packing import pack_commands
@@ -128,6 +128,13 @@ def _checkpoint(narrator: Narrator, words: Words) -> Iterator[str]:
     connection_id = len(narrator.submissions) + 1
     yield from _handed_in(
         narrator, site, name, lambda: narrator.submit(site, name, PACKED_CHECKPOINT, connection_id=connection_id)
+    )
+
+
+def _checkpoint_due(narrator: Narrator, words: Words) -> Iterator[str]:
+    site = words.up()
+    yield from narrator.event(
+        lambda: narrator.cluster.submit_packed(site, PACKED_CHECKPOINT, NO_CLIENT, connection_id=0)
     )
 
 
@@ -412,6 +419,9 @@ VERBS: Final[dict[str, Verb]] = {
     "checkpoint": Verb(
         Usage("checkpoint SITE NAME", "SITE proposes a checkpoint called NAME: after it each replica takes a snapshot"),
         _checkpoint,
+    ),
+    "checkpoint-due": Verb(
+        Usage("checkpoint-due SITE", "SITE proposes a checkpoint that no client waits for"), _checkpoint_due
     ),
     "switch": Verb(
         Usage(
