@@ -13,6 +13,7 @@ from epaxos.errors import ProtocolError
 from epaxos.net.endpoint import Endpoint, Transport
 from epaxos.runtime.clock import now_us
 from epaxos.testing.operations.agenda import Agenda
+from epaxos.testing.virtual.network import WINDOW_BYTES, pieces
 
 
 @dataclass(eq=False)
@@ -21,6 +22,7 @@ class Path:
 
     delay_us: int
     bytes_per_s: int | None = None
+    """If set, data arrives in pieces, and an endpoint has at most `WINDOW_BYTES` in flight."""
     is_silent: bool = False
     """True while nothing arrives, and nothing breaks."""
     packet_bytes_max: int = sys.maxsize
@@ -85,10 +87,11 @@ class Socket(trio.abc.Stream, Transport):
 
     def _send(self, data: bytes) -> None:
         path, sent_us = self._path, now_us()
-        if path.bytes_per_s is not None:
-            sent_us = self._free_us = max(sent_us, self._free_us) + len(data) * 1_000_000 // path.bytes_per_s
-        self.other._arriving.append((sent_us + path.delay_us, data))
-        self._agenda.add(sent_us + path.delay_us if path.delay_us else 0, self.other.deliver)
+        for piece in pieces(data, path.bytes_per_s):
+            if path.bytes_per_s is not None:
+                sent_us = self._free_us = max(sent_us, self._free_us) + len(piece) * 1_000_000 // path.bytes_per_s
+            self.other._arriving.append((sent_us + path.delay_us, piece))
+            self._agenda.add(sent_us + path.delay_us if path.delay_us or path.bytes_per_s else 0, self.other.deliver)
 
     def _take(self, at_us: int) -> bytes | None:
         path = self.other._path
@@ -183,6 +186,8 @@ class Socket(trio.abc.Stream, Transport):
                 endpoint.received(data) if data else endpoint.input_ended()
             except ProtocolError as error:
                 self.end(str(error))
+        if self.other._unsent or self.other._path.bytes_per_s:
+            self.other.wake()
 
     def _flush(self) -> None:
         self._is_woken = False
@@ -191,14 +196,15 @@ class Socket(trio.abc.Stream, Transport):
 
     @property
     def _room_bytes(self) -> int:
-        if self.window_bytes is None:
+        if self.window_bytes is None and self.other._path.bytes_per_s is None:
             return sys.maxsize
-        return self.window_bytes - sum(len(data) for _, data in self._arriving)
+        window_bytes = WINDOW_BYTES if self.window_bytes is None else self.window_bytes
+        return max(0, window_bytes - sum(len(data) for _, data in self._arriving))
 
     def _drain(self, endpoint: Endpoint) -> None:
         while self._carried and (room := self.other._room_bytes) and (data := self._unsent or endpoint.outgoing()):
             data, self._unsent = data[:room], data[room:]
             self._send(bytes(data))
             endpoint.sent(len(data))
-        if self._carried and (due_us := endpoint.due_us) is not None:
+        if self._carried and self.other._room_bytes and (due_us := endpoint.due_us) is not None:
             self._agenda.add(due_us, self.wake)

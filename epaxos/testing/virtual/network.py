@@ -21,6 +21,15 @@ from epaxos.runtime.clock import now_us
 
 WINDOW_BYTES: Final = 1 << 18
 """The most bytes in flight or waiting for a reader, in one direction of a connection."""
+PIECES_PER_S: Final = 10
+
+
+def pieces(data: bytes, bytes_per_s: int | None) -> list[bytes]:
+    """Cut data into the pieces in which a link of this rate delivers it. Its receiver so hears of a long message."""
+    if bytes_per_s is None or not data:
+        return [data]
+    size_bytes = math.ceil(bytes_per_s / PIECES_PER_S)
+    return [data[at : at + size_bytes] for at in range(0, len(data), size_bytes)]
 
 
 class Wire:
@@ -101,7 +110,8 @@ class _Pipe:
                 raise trio.BrokenResourceError("the connection is broken")
             chunk = bytes(data[at : at + self.wire.window_bytes - self._held_bytes])
             at += len(chunk)
-            self._put(chunk)
+            for piece in pieces(chunk, self.wire.bytes_per_s):
+                self._put(piece)
 
     def _put(self, chunk: bytes) -> None:
         now = now_us()
