@@ -29,7 +29,7 @@ def test_each_change_of_a_type_gives_another_revision(family):
 
 
 def test_constraints_attributes_and_migrations_give_another_revision():
-    fields = "ge=0", "ge=1", "alias='n'", "exclude=True", "allow_inf_nan=False"
+    fields = "ge=0", "ge=1", "alias='n'", "exclude=True", "strict=True"
     changes = [
         (),
         *(("size: int = 0", f"size: int = pydantic.Field(0, {each})") for each in fields),
