@@ -1,4 +1,4 @@
-"""A native client changes its replica while its tasks go on. Times are virtual."""
+"""The order and the waits of a native client, above all when it changes its replica. Times are virtual."""
 
 from __future__ import annotations
 
@@ -109,3 +109,38 @@ async def test_client_leaves_a_slow_disk_unless_that_loses_an_outcome(
             await trio.sleep(0.1)
             if within_s == 2 and number >= 20:
                 assert replica_of(kv) != "CA"
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_client_keeps_the_order_while_writes_wait_for_their_session(
+    autojump_clock: MockClock, world: World, monkeypatch: pytest.MonkeyPatch, moves: bool
+) -> None:
+    """Without a move, the session is not open yet."""
+
+    async def expect(command: str, count: int) -> None:
+        assert int(await kv.execute(command, "n")) == count
+
+    monkeypatch.setattr("epaxos.client.WINDOW", 4)
+    async with world.client() as kv:
+        if moves:
+            await move_away(world, kv)
+        with trio.fail_after(60):
+            async with trio.open_nursery() as tasks:
+                for count, command in itertools.product(range(1, 50), ("INCR", "GET")):
+                    tasks.start_soon(expect, command, count)
+                    await trio.sleep(0.001)
+        assert replica_of(kv) == "CA"
+
+
+async def test_client_retries_writes_that_fill_the_window_of_their_session(
+    autojump_clock: MockClock, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("epaxos.client.WINDOW", 4)
+    async with world.client() as kv:
+        await kv.set("n", 0)
+        world.freeze("CA")
+        with trio.fail_after(20):
+            async with trio.open_nursery() as tasks:
+                for command in ("INCR", "GET") * 10:
+                    tasks.start_soon(kv.execute, command, "n")
+        assert await kv.get("n") == b"10"
