@@ -1,0 +1,45 @@
+"""The order in which a client's tasks have issued their commands. Each command has a *ticket*, which retries keep.
+
+Commands do not reach the connection in that order. A write may first wait for its session, or for room in it, and trio
+resumes the tasks that wake together in any order. So an ordered connection sends commands by their tickets.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+NO_TICKET: Final = 0
+"""The ticket of a command that the client sends for its own sake. It waits for no other command."""
+
+
+class Tickets:
+    """Hands out tickets, and knows the commands that have a ticket and have not reached the connection."""
+
+    def __init__(self) -> None:
+        self.on_ready: Callable[[], None] = lambda: None
+        """Wakes the connection in use."""
+        self._last = NO_TICKET
+        self._reserved: OrderedDict[int, None] = OrderedDict()
+
+    def take(self) -> int:
+        """Return the next ticket."""
+        self._last += 1
+        return self._last
+
+    def reserve(self) -> int:
+        """Return the next ticket, and keep later commands back until `ready`."""
+        self._reserved[ticket := self.take()] = None
+        return ticket
+
+    def ready(self, ticket: int) -> None:
+        """End a reservation. Its command has failed, or goes to the connection before another task runs."""
+        del self._reserved[ticket]
+        self.on_ready()
+
+    @property
+    def first_reserved(self) -> float:
+        """The ticket from which commands must wait."""
+        return next(iter(self._reserved), math.inf)
