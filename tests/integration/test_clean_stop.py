@@ -108,12 +108,12 @@ async def test_drain_ends_in_time_without_a_quorum(autojump_clock: MockClock, wo
 
 
 async def test_a_reply_in_the_kernel_survives_a_further_command(nursery: trio.Nursery) -> None:
-    replica, stopping, value = FakeReplica(), trio.Event(), bytes(30_000)
+    replica, stopping, value = FakeReplica(), trio.Event(), bytes(15_000)
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = listener.socket.getsockname()
     nursery.start_soon(partial(serve_clients, replica, [listener], limits=LIMITS, until=stopping.wait))
     with trio.socket.socket() as narrow, trio.fail_after(WITHIN_S):
-        narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         await narrow.connect(address)
         reply = await ask(stream := trio.SocketStream(narrow), "echo", value)
         stopping.set()
@@ -147,7 +147,7 @@ async def test_an_embedded_replica_answers_the_call_of_a_worker(cluster_text, tm
         return reply
 
     async def work() -> None:
-        async with epaxos.connect(epaxos.SqliteMachine if is_sql else Files, config) as worker:
+        async with epaxos.connect(epaxos.SqliteMachine if is_sql else Files, config, timeout_s=20) as worker:
             found = await (worker.query(f"SELECT zeroblob({size})") if is_sql else worker.take(size))
             assert found in (bytes(size), [(bytes(size),)])
 

@@ -172,7 +172,7 @@ async def test_a_replica_that_lacks_a_table_lets_no_runaway_in(autojump_clock, m
 async def test_slow_queries_during_writes_are_linearizable(autojump_clock, make_config, monkeypatch, has_leases):
     """The thread is a pause in virtual time, before or after the query."""
 
-    async def in_a_thread(function, *arguments):
+    async def in_a_thread(function, *arguments, limiter):
         await trio.sleep(rng.choice([0, 0, 0.05]))
         slow.append(result := function(*arguments))
         await trio.sleep(rng.choice([0, 0.05]))
