@@ -88,13 +88,13 @@ async def test_burst_of_a_raft_follower_is_not_repeated_by_its_retries(autojump_
 
 @pytest.mark.slow
 async def test_stream_of_twice_the_rate_of_the_links_leaves_a_bounded_backlog(autojump_clock):
-    async with regions("epaxos") as (cluster, _), trio.open_nursery() as nursery:
+    async with regions("raft") as (cluster, (leader, *_)), trio.open_nursery() as nursery:
         for wire in cluster.network.wires():
             wire.bytes_per_s, wire.window_bytes = MBIT, 1 << 18
         for key in (b"k%d" % at for at in range(150)):
-            nursery.start_soon(succeeds, cluster.replicas["A"].propose(key.ljust(100_000), writes=[key]))
+            nursery.start_soon(succeeds, cluster.replicas[leader].propose(key.ljust(100_000), writes=[key]))
             await trio.sleep(0.4)
-        took_s = await write(cluster.replicas["A"], b"small")
+        took_s = await write(cluster.replicas[leader], b"small")
     assert took_s < 35
 
 
