@@ -42,7 +42,7 @@ class Cluster:
             self.limits |= {"log_bytes": 0, "away_bytes": 0}
         self.runtimes = itertools.cycle(rng.sample(["trio", "asyncio", "threads"], 3))
         self.network, self.sites, self.tickets = Network(nursery, rng), {}, itertools.count(1)
-        self.ledger, self.counts = Ledger(), Counter()
+        self.ledger, self.counts, self.slow_bursts = Ledger(), Counter(), []
         self.takes_clients = False
 
     @property

@@ -62,6 +62,8 @@ async def _run(spec, folder, history):
             await Step(cluster, rng).run(recipe, faults)
         cluster.counts.update(f"writes {write.outcome}" for write in cluster.ledger.writes.values())
         cluster.say(", ".join(f"{count} {name}" for name, count in sorted(cluster.counts.items())))
+        if cluster.slow_bursts:
+            raise Stuck(f"slow, and otherwise correct: {cluster.slow_bursts[0]}")
         nursery.cancel_scope.cancel()
 
 

@@ -21,8 +21,10 @@ DISASTERS = ("restore", "recover")
 STEP_S = 300
 """The time after which a step counts as stuck."""
 BURST_COMMANDS = 40
-BURST_FACTOR = 3
-"""A burst counts as stuck after this many times the time that its bytes need on a link."""
+SLOW_FACTOR = 3
+"""A burst may take this many times the time that its bytes need on a link. A slower burst fails the run at its end."""
+STALL_FACTOR = 6
+"""After this many times that time, the run ends at once."""
 EXIT_UNKNOWN = 3
 
 
@@ -74,13 +76,17 @@ class Step:
     async def burst(self):
         cluster, began_s = self._cluster, trio.current_time()
         link_s = BURST_COMMANDS * clients.LARGE_BYTES / (NARROW_MBIT_PER_S * BYTES_PER_MBIT)
-        with cluster.network.narrowed(), trio.move_on_after(BURST_FACTOR * link_s) as patience:
+        with cluster.network.narrowed(), trio.move_on_after(STALL_FACTOR * link_s) as patience:
             await clients.burst(cluster, self._rng, BURST_COMMANDS, retry_s=STEP_S)
             await for_each(cluster.voters, Site.insist, "barrier")
         text = f"a burst that needs {link_s:.0f} s on a link"
         if patience.cancelled_caught:
-            await self._stuck(f"stalled: {text} has not ended after {BURST_FACTOR * link_s:.0f} s")
-        cluster.say(f"  {text} has taken {trio.current_time() - began_s:.0f} s")
+            await self._stuck(f"stalled: {text} has not ended after {STALL_FACTOR * link_s:.0f} s")
+        taken_s = trio.current_time() - began_s
+        text += f" has taken {taken_s:.0f} s, with {len(cluster.voters)} voters under {cluster.protocol}"
+        cluster.say(f"  {text}")
+        if taken_s > SLOW_FACTOR * link_s:
+            cluster.slow_bursts.append(text)
 
     async def churn(self):
         await self._churn(20)
