@@ -1,20 +1,22 @@
 """The price of checkpoints at the tail: the same load with them and without, in virtual time.
 
-A checkpoint conflicts with every command, so those that are in flight at one take a round trip more.
+A checkpoint conflicts with every command, so under EPaxos it delays the commands in flight at all sites.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from statistics import fmean, median
 from typing import Annotated, Any, Final
 
 import click
 
+from epaxos.bench.experiments import embedded_machine
 from epaxos.bench.harness.experiment import Experiment
-from epaxos.bench.harness.options import Flag, OnMatrix, flags_of
+from epaxos.bench.harness.options import Flag, OnMatrix, flags_of, warn_unused
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
-from epaxos.bench.load.tally import percentile
+from epaxos.bench.load.tally import percentile, percentile_interval
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, ms, render
@@ -24,6 +26,7 @@ KEYS: Final = 10_000
 """The keys that each site writes in turn."""
 DRAIN_US: Final = 5 * SECOND_US
 SHARES: Final = (0.5, 0.99, 0.999)
+COMPARED: Final = ("epaxos", "raft")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,6 +39,7 @@ class CheckpointOptions(OnMatrix):
         int, Flag("limits.checkpoint_bytes: the log growth between two checkpoints.", click.IntRange(1))
     ] = 1 << 22
     seed: Annotated[int, Flag("Seed of the arrival times.")] = 1
+    embedded: Annotated[bool, Flag("Compare EPaxos with Raft on an embedded machine with the defaults.")] = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,8 +62,32 @@ class CheckpointResult:
     checkpoints: Tail
 
 
-def run_checkpoint(options: CheckpointOptions, progress: Callable[[str], None] = lambda text: None) -> CheckpointResult:
+@dataclass(frozen=True, kw_only=True)
+class EmbeddedTail(Tail):
+    """The outcome of the load on an embedded machine."""
+
+    mean_p50_us: float
+    """The mean of the sites' medians."""
+    p99_interval: tuple[int, int] | None
+    """The ends of the 95 % confidence interval of p99."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EmbeddedResult:
+    """The same load under each protocol of `COMPARED`."""
+
+    options: CheckpointOptions
+    protocols: dict[str, EmbeddedTail]
+
+
+def run_checkpoint(
+    options: CheckpointOptions, progress: Callable[[str], None] = lambda text: None
+) -> CheckpointResult | EmbeddedResult:
     """Run both loads. Raises Violation if safety is lost, and ConfigError for an unknown matrix."""
+    if options.embedded:
+        return EmbeddedResult(
+            options=options, protocols={each: _embedded(options, each, progress) for each in COMPARED}
+        )
     return CheckpointResult(
         options=options,
         without=_run(options, NEVER_BYTES, progress),
@@ -86,14 +114,35 @@ def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[
     )
 
 
-def as_table(result: CheckpointResult) -> str:
+def _embedded(options: CheckpointOptions, protocol: str, progress: Callable[[str], None]) -> EmbeddedTail:
+    checkpoints, samples = embedded_machine.run(
+        options.load_matrix(),
+        protocol,
+        rate_per_s=options.rate_per_s,
+        seconds=options.seconds,
+        seed=options.seed,
+        progress=progress,
+    )
+    in_order_us = [us for _, us in samples]
+    return EmbeddedTail(
+        checkpoints=checkpoints,
+        commands=len(samples),
+        took_us=tuple(percentile(sorted(in_order_us), share) for share in SHARES),
+        slowest_us=max(in_order_us),
+        mean_p50_us=fmean(median(us for at, us in samples if at == site) for site in dict(samples)),
+        p99_interval=percentile_interval(in_order_us, 0.99),
+    )
+
+
+def as_table(result: CheckpointResult | EmbeddedResult) -> str:
     """Return the result as text."""
     options = result.options
     columns = [Column("checkpoints"), Column("commands"), *map(Column, ("p50", "p99", "p99.9", "max"))]
-    rows = [
-        [str(each.checkpoints), str(each.commands), *map(ms, each.took_us), ms(each.slowest_us)]
-        for each in (result.without, result.checkpoints)
-    ]
+    if isinstance(result, EmbeddedResult):
+        columns.insert(0, Column("protocol"))
+        rows = [[protocol, *_row(tail)] for protocol, tail in result.protocols.items()]
+    else:
+        rows = [_row(result.without), _row(result.checkpoints)]
     return "\n".join(
         [
             f"{options.where}, {options.rate_per_s:g} commands/s at each site for {options.seconds:g} s, cold keys",
@@ -104,6 +153,10 @@ def as_table(result: CheckpointResult) -> str:
     )
 
 
+def _row(tail: Tail) -> list[str]:
+    return [str(tail.checkpoints), str(tail.commands), *map(ms, tail.took_us), ms(tail.slowest_us)]
+
+
 @click.command()
 @flags_of(CheckpointOptions)
 def checkpoint(**chosen: Any) -> CheckpointOptions:
@@ -112,6 +165,8 @@ def checkpoint(**chosen: Any) -> CheckpointOptions:
     \b
     Example: epaxos bench checkpoint --matrix gryff5
     """
+    if chosen["embedded"]:
+        warn_unused("with --embedded", "checkpoint_bytes")
     return CheckpointOptions(**chosen)
 
 

@@ -29,9 +29,9 @@ def faults(result: Result) -> Iterator[str | Table]:
     yield (
         f"The longest wait of a command in ms, {_seeds(options['seeds'])}. Every site of {matrix} is the victim in"
         " turn, and each row shows the worst victim with that role. Each site sends"
-        f" {options['rate_per_s']:g} commands/s, half of them on the hot key. The victim's own clients turn to the"
-        f" nearest other replica after {LEAVE_US / 1e6:g} s without a reply. Tuned means `{TUNING_WORDS}`."
-        f" {counts(runs)}"
+        f" {options['rate_per_s']:g} commands/s, half of them on the hot key. The victim's own clients are a model:"
+        f" they turn to the nearest other replica after {LEAVE_US / 1e6:g} s without a reply."
+        f" Tuned means `{TUNING_WORDS}`. {counts(runs)}"
     )
 
 

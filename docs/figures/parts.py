@@ -44,6 +44,10 @@ PARTS: Final = {
     "leaders": Part(False, "compare --backend virtual --conflicts 0 --seconds 3 --seeds 3", _SMALL),
     "conflicts": Part(False, f"{_VIRTUAL} --conflicts 0,2,10,25,50,100 --seconds 14", f"--conflicts 0,100 {_SMALL}"),
     "ycsb": Part(False, f"{_VIRTUAL} --workload ycsb-a,ycsb-b,ycsb-c --seconds 14", f"--workload ycsb-a {_SMALL}"),
+    "checkpoints": Part(False, "checkpoint --embedded --rate 20 --seconds 120", "--seconds 12"),
+    "leases": Part(
+        False, "compare --backend virtual --leaders best --workload ycsb-b --local-reads --seconds 30 --seeds 3", _SMALL
+    ),
     "disks": Part(False, f"{_VIRTUAL} --conflicts 25 --disks 0.5,2,2+200/1000 --seconds 32", _SMALL),
     "thirteen": Part(
         False, f"{_VIRTUAL} --matrix gcp13 --conflicts 0 --rate 0.5 --seconds 12", "--clients 1 --seconds 1"

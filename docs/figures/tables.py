@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from epaxos.bench.experiments.contention import LOADS
@@ -13,6 +13,7 @@ from epaxos.bench.report.findings import (
     Findings,
     Table,
     doubts,
+    failures,
     with_interval,
 )
 from epaxos.bench.report.peers import in_order
@@ -40,6 +41,8 @@ def whole_ms(us: float | None) -> str:
 
 
 def _latency(cell: Result, kind: str) -> list[str]:
+    if failed := failures(cell):
+        return [failed, ABSENT]
     return ["saturated" if doubts(cell) else with_interval(cell["kinds"][kind], name) for name in FIGURES]
 
 
@@ -61,19 +64,40 @@ def protocols(result: Result) -> Pieces:
     yield " ".join([f"{found.cells[0]['about']}; {_offered(found)}", *result["notes"]])
 
 
-def duels(result: Result) -> Pieces:
-    """Yield a row for each workload and kind of command, with EPaxos compared with Raft."""
+def duels(result: Result, loads: Collection[str] = ()) -> Pieces:
+    """Yield a row for each kind of command under these workloads, or under all, with EPaxos compared with Raft."""
     found = Findings(result)
-    head = ["load", "commands", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
+    head = ["load", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
     rows = [
-        [load, f"{ours['kinds'][kind]['count']:,} {kind}", *_latency(ours, kind), *_latency(raft, kind)]
+        [f"{load}, {kind}" if len(ours["kinds"]) > 1 else load, *_latency(ours, kind), *_latency(raft, kind)]
         for load, kind, ours, raft in found.duels()
+        if load in loads or not loads
     ]
     yield Table(head, rows, 1)
     yield _offered(found)
-    if result["load"].get("local_reads"):
-        shares = (f"{percent(cell['local_share'])} under {name_of(cell['protocol'])}" for cell in found.cells)
-        yield f"Answered locally: {', '.join(shares)}."
+
+
+def waiting_reads(result: Result) -> Pieces:
+    """Yield the share of the reads that a leaseholder cannot answer at once, and their tail."""
+    found = Findings(result)
+    rows = [
+        [name_of(cell["protocol"]), percent(1 - cell["local_share"]), whole_ms(cell["kinds"]["reads"]["p999"])]
+        for cell in found.cells
+    ]
+    yield Table(["", "reads that wait", "p99.9"], rows, 1)
+    yield _offered(found)
+
+
+def checkpoints(result: Result) -> Pieces:
+    """Yield a row for each protocol of `bench checkpoint --embedded`."""
+    rows = []
+    for protocol, tail in result["protocols"].items():
+        _, p99_us, p999_us = tail["took_us"]
+        p99 = with_interval(tail | {"p99": p99_us}, "p99")
+        rows.append([name_of(protocol), str(tail["checkpoints"]), ms(tail["mean_p50_us"]), p99, ms(p999_us)])
+    yield Table(["writes", "checkpoints", *FIGURES, "p99.9"], rows, 1)
+    options = result["options"]
+    yield f"{options['rate_per_s']:g} commands/s at each site without conflicts, for {options['seconds']:g} s."
 
 
 def conflicts(result: Result) -> Pieces:

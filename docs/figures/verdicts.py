@@ -23,7 +23,7 @@ _ROLES: Final = {
     "follower, member": "A follower in the fixed quorum",
     "follower, outsider": "A follower outside the fixed quorum",
 }
-_LOSSY: Final = {
+LOSSY: Final = {
     "1 % loss, few conflicts": "2 % conflicts, loss=1%",
     "1 % loss, one key": "100 % conflicts, loss=1%",
     "Jitter, one key": "100 % conflicts, jitter=20ms",
@@ -68,20 +68,21 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
     yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
     yield "Writes at the leader's site", "five-protocols-and-etcd", _at_the_leader(results["leaders"])
+    yield "An embedded machine, with checkpoints", "checkpoints", _embedded(results["checkpoints"])
     yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
     yield "One key, three regions", "hot-keys", _hot(results["hot"], "gryff5:3", "hot")
     yield "One key, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "hot")
     yield "Thirteen voters", "thirteen-sites", _duel(results["thirteen"], "writes")
-    yield "Local reads", "local-reads", _duel(results["local"], "reads")
+    yield "Local reads", "local-reads", _local_reads(results["local"], results["leases"])
     yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
     yield "Disks that stall, with conflicts", "cloud-disks", _duel(results["disks"], "writes")
-    for title, load in _LOSSY.items():
+    for title, load in LOSSY.items():
         yield title, "lossy-networks", _duel(results["links"], "writes", load)
     yield "A burst on narrow links", "lossy-networks", _duel(results["burst"], "writes")
     for load, fault in _FAULTS.items():
         for role, victim in _ROLES.items():
             yield f"{victim} {fault}", "faults", _longest_waits(results["faults"], load, role)
-    yield "Writes on one machine", "throughput", _throughput(results["peers"])
+    yield "Writes on one host", "throughput", _throughput(results["peers"])
 
 
 def _duel(result: Result, kind: str, load: str = "") -> Iterator[Finding]:
@@ -98,6 +99,21 @@ def _duel(result: Result, kind: str, load: str = "") -> Iterator[Finding]:
 def _at_the_leader(result: Result) -> Iterator[Finding]:
     _, kind, ours, raft = next(Findings(result).duels())
     yield of_runs("median", *([each["kinds"][kind]["sites"][raft["leader"]]] for each in (ours, raft)))
+
+
+def _embedded(result: Result) -> Iterator[Finding]:
+    tails = [result["protocols"][protocol] for protocol in ("epaxos", "raft")]
+    yield of_runs("median", *([tail["mean_p50_us"]] for tail in tails))
+    ours, raft = (Estimate(tail["took_us"][1], *tail["p99_interval"]) for tail in tails)
+    yield Finding("p99", ours.value, raft.value, compare(ours, raft))
+
+
+def _local_reads(real: Result, virtual: Result) -> Iterator[Finding]:
+    """Yield the median and p99.9. About 1 % of the reads wait, so chance decides whether p99 is such a read."""
+    yield next(_duel(real, "reads"))
+    _, _, *cells = next(Findings(virtual).duels())
+    if all(tails_us := [cell["kinds"]["reads"]["p999"] for cell in cells]):  # a trial has too few reads
+        yield of_runs("p99.9", *([us] for us in tails_us))
 
 
 def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:

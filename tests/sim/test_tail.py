@@ -1,8 +1,12 @@
 """What checkpoints and hot keys cost the commands on other keys, in virtual time."""
 
+import json
+
 import pytest
+from click.testing import CliRunner
 
 from epaxos import topology
+from epaxos.bench.__main__ import bench as commands
 from epaxos.bench.harness.conditions import LossyBench, links_of
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
@@ -62,3 +66,11 @@ def test_cold_writes_take_one_round_trip_alongside_hot_writes():
         bound_us = 1.02 * bounds.protocol_us("epaxos", MATRIX, name, None) + 10_000  # jitter, syncs and batching
         cold = [each.took_us <= bound_us for each in bench.asked if each.site == site and each.key != b"hot"]
         assert sum(cold) > 0.9 * len(cold), name
+
+
+@pytest.mark.slow
+def test_bench_checkpoint_gives_an_embedded_machine_its_checkpoints_under_both_protocols():
+    words = ["checkpoint", "--embedded", "--sites", "CA,VA,IR", "--rate", "2", "--seconds", "12", "--json"]
+    ours, raft = json.loads(CliRunner().invoke(commands, words).stdout)["protocols"].values()
+    assert ours["checkpoints"] == raft["checkpoints"] == 1 and ours["commands"] == raft["commands"]
+    assert ours["mean_p50_us"] < raft["mean_p50_us"]
