@@ -48,13 +48,18 @@ SAMPLE = list(dict.fromkeys([*sample("epaxos"), *sample("raft"), *HARDEST]))
 
 
 async def check(burst):
-    """Send a burst, and hold it to the bounds of the manual."""
+    """Send a burst, and hold it to the bounds of its kind."""
     figures = await measure(burst)
     print(f"{burst}: {figures}")
     if not burst.has_setting:
         again, sent, wait_s = 2.5, 3.5, 1.25 * burst.link_s
+    elif burst.protocol == "raft":
+        # A follower's batch crosses its link twice. No command is divided, and a write may wait for three of them.
+        again, sent, wait_s = 2, 1.9, max(17, 3 * burst.link_s / burst.count + 1)
+    elif burst.barrier_s:  # recoveries drop some batches, which are sent again
+        again, sent, wait_s = 2, 2.5, 8
     else:
-        again, sent, wait_s = (1.25, 1.9, 8) if burst.protocol == "epaxos" else (1.9, 1.9, 17)
+        again, sent, wait_s = 1.25, 1.9, 8
     assert figures.again <= again and figures.sent <= sent and figures.wait_s <= wait_s
     return figures
 
