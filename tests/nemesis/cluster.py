@@ -106,3 +106,4 @@ class Cluster:
         for site, lists in zip(sites, await for_each(sites, self.lists_at), strict=True):
             is_stale = self.version and site.name == READER
             self.ledger.check(lists, self._began_s if is_stale else since_s)
+            await trio.sleep(0.05)  # the relays share this event loop, and a long pause would take all links down

@@ -1,8 +1,10 @@
 """What the clients were told, and its comparison with the lists of parcels that the sites hold."""
 
 import math
+from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import NamedTuple
 
 KEYS = ("north", "south", "west", "")
@@ -19,9 +21,9 @@ class Stuck(Exception):
     """The cluster has not recovered in time."""
 
 
-def demand(holds, text):
+def demand(holds, *words):
     if not holds:
-        raise Wrong(text)
+        raise Wrong(" ".join(map(str, words)))
 
 
 @dataclass
@@ -79,7 +81,7 @@ class Ledger:
             if key is not None:
                 facts |= {("parcel at", key, entry.offset): entry.parcel, ("offset of", key, entry.id): entry.offset}
             for name, value in facts.items():
-                demand((old := self._facts.setdefault(name, value)) == value, f"changed: {name} was {old}, is {value}")
+                demand((old := self._facts.setdefault(name, value)) == value, "changed:", name, old, "to", value)
         return [entry.parcel for entry in entries if not entry.refused]
 
     def check(self, lists, since_s):
@@ -92,11 +94,7 @@ class Ledger:
             places = {parcel: place for place, parcel in enumerate(parcels)}
             done = [w for w in self.writes.values() if key in w.keys and w.outcome == "done" and w.ended_s < since_s]
             self._check_writes(key, places, done)
-            for read in self.reads:
-                if read.key == key and read.ended_s < since_s:
-                    needed = max((places[each.parcel] for each in done if each.ended_s < read.began_s), default=-1)
-                    demand(read.last is None or read.last in places, f"dirty: {read}")
-                    demand(places.get(read.last, -1) >= needed, f"stale: {read}")
+            self._check_reads(key, places, done, since_s)
             for run in (run for each, run in self._runs if each == key):
                 if got := [parcel for time_s, parcel in run if time_s < since_s]:
                     due = parcels[places.get(got[0], 0) :][: len(got)]
@@ -106,18 +104,27 @@ class Ledger:
     def _check_writes(self, key, places, done):
         latest_s = -math.inf
         for write in map(self.writes.get, places):
-            demand(write.outcome in ("done", "unknown"), f"has taken effect: {write}")
-            demand(write.ended_s >= (latest_s := max(latest_s, write.began_s)), f"follows a later write: {write}")
+            demand(write.outcome in ("done", "unknown"), "has taken effect:", write)
+            demand(write.ended_s >= (latest_s := max(latest_s, write.began_s)), "follows a later write:", write)
         for write in done:
-            demand(write.parcel in places, f"lost: {write}")
-            demand(not write.places or write.places[write.keys.index(key)] == places[write.parcel], f"moved: {write}")
+            demand(write.parcel in places, "lost:", write)
+            demand(not write.places or write.places[write.keys.index(key)] == places[write.parcel], "moved:", write)
+
+    def _check_reads(self, key, places, done, since_s):
+        done = sorted(done, key=lambda write: write.ended_s)
+        highest = [-1, *accumulate((places[write.parcel] for write in done), max)]
+        for read in self.reads:
+            if read.key == key and read.ended_s < since_s:
+                needed = highest[bisect_left(done, read.began_s, key=lambda write: write.ended_s)]
+                demand(read.last is None or read.last in places, "dirty:", read)
+                demand(places.get(read.last, -1) >= needed, "stale:", read)
 
     def restored(self, lists, since_s):
         """Check the lists after a restore, which may drop the writes that had not ended before `since_s`."""
         self.check(lists, since_s)
         kept = set().union(*lists.values())
         for write in self.writes.values():
-            demand(len({write.parcel in lists[key] for key in write.keys}) == 1, f"half restored: {write}")
+            demand(len({write.parcel in lists[key] for key in write.keys}) == 1, "half restored:", write)
             if write.parcel not in kept and write.outcome in ("done", "unknown"):
                 write.outcome = "dropped"
         for _, run in self._runs:
