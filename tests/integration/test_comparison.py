@@ -7,7 +7,7 @@ import epaxos
 from epaxos.embedding.opening import PlainLog
 from epaxos.shell import comparison
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.support.cluster import set_world
+from tests.support.cluster import refuse_calls, set_world
 
 pytestmark = pytest.mark.trio
 
@@ -44,6 +44,16 @@ async def test_replicas_that_differ_find_out_without_much_log(autojump_clock, ma
         cluster.replicas["VA"].machine.last = b"other"
         await trio.sleep(25)
         assert cluster.replicas["CA"].status()["checkpoints"]["differs_from"] == ["VA"]
+
+
+async def test_a_voter_that_cannot_call_out_does_not_end_the_comparisons(autojump_clock, make_config, monkeypatch):
+    async with open_cluster(make_config(3), Last) as cluster:
+        await cluster.start()
+        await trio.sleep(2)
+        refuse_calls(cluster, monkeypatch, ("IR", "CA"), ("IR", "VA"))
+        await cluster.replicas["CA"].propose(b"small")
+        await trio.sleep(40)
+        assert cluster.replicas["CA"].status()["checkpoints"]["kept"]
 
 
 @pytest.mark.parametrize("bytes_per_s", [comparison.BYTES_PER_S, 1], ids=["small", "huge"])
