@@ -62,6 +62,18 @@ async def test_retry_s_serves_calls_beyond_the_window_in_turn(autojump_clock, cl
 
 
 @pytest.mark.trio
+async def test_retry_s_frees_the_number_of_a_call_that_is_cancelled_or_rejected(autojump_clock, cluster):
+    propose = partial(cluster.replicas["CA"].propose, retry_s=60)
+    await propose(b"first")
+    with pytest.raises(epaxos.Rejected, match="too_large"):
+        await propose(bytes(cluster.config.limits.batch_bytes))
+    for _ in range(WINDOW):
+        with trio.move_on_after(0):
+            await propose(b"cancelled")
+    assert await propose(b"second") == b"2"
+
+
+@pytest.mark.trio
 async def test_retry_s_takes_one_round_trip_on_different_keys(autojump_clock, cluster):
     for _ in range(2):
         await trio.sleep(1)
