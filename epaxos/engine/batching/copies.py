@@ -4,26 +4,28 @@ Say that 4 MB wait for a narrow link, and their calls time out. Each retry would
 turn, although this replica has executed the first copy meanwhile. So a retry gets the outcome that the table has. While
 this replica's earlier copy is in flight, the retry waits in the queue, under its bounds and deadlines.
 
-That is safe: a copy of an executed command has no effect, and the log would give it the same result.
+That is safe: a copy of an executed command has no effect, and the log would give it the same result. But only a logged
+command restarts the idle time of its session at all replicas, so the retry of an idle session goes through the log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.slices import CommandSlice
 from epaxos.ids import BatchNumber
-from epaxos.sessions.stamps import Stamp, stamps_of
+from epaxos.sessions.stamps import SessionId, Stamp, stamps_of
 from epaxos.sessions.table import Sessions
 
 
 class Copies:
     """Finds the retries among new commands, and answers or holds them."""
 
-    def __init__(self, sessions: Sessions, in_flight: InFlight) -> None:
+    def __init__(self, sessions: Sessions, in_flight: InFlight, is_idle: Callable[[SessionId], bool]) -> None:
         self._sessions = sessions
         self._batches = in_flight.batches
+        self._is_idle = is_idle
 
     def sift(self, slice_: CommandSlice, must_log: bool) -> Iterator[CommandSlice]:
         """Answer the retries in a new slice whose outcome is known, and yield its other commands in order.
@@ -32,7 +34,7 @@ class Copies:
         """
         first = 0
         for at, stamp in self._sessions.repeated(stamps_of(slice_.packed, 0)):
-            is_known = not must_log and self._sessions.outcome(stamp) is not None
+            is_known = not must_log and not self._is_idle(stamp.session) and self._sessions.outcome(stamp) is not None
             earlier = None if is_known else self._batch_with(stamp)
             if not is_known and earlier is None:
                 continue
