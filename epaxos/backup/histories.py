@@ -35,6 +35,8 @@ class Histories:
             self._chosen.append((*found, self.first))
             self.first = found[2]
             progress(f"checking the history: checkpoint {self.first}")
+        self.is_cut = any(_before(self.first, held))
+        """True if damage, and not retention, is why the history begins at `first`."""
 
     def batches(self) -> Iterator[LoggedBatch]:
         """Yield its batches, oldest first."""

@@ -7,6 +7,8 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.cli.backup import _verdict
+from epaxos.engine.snapshot.store import reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
@@ -129,9 +131,83 @@ async def test_recover_combines_the_whole_log_from_three_damaged_directories(con
         for replica in replicas:
             await replica.snapshot(fresh=True)
     for number, name in enumerate(config.names, 2):
-        file = trio.Path("old", name, "records", "data.mdb")
-        await file.write_bytes((await file.read_bytes()).replace(b"<%d>" % number, b"<?>"))
+        await spoil(f"old/{name}", number)
     assert epaxos.recover([f"old/{name}" for name in config.names], "backup")["substituted"]
     cluster_id = epaxos.restore("backup", alone := configure(1), "CA", data="new/CA")["cluster_id"]
     async with opened(replace(alone, cluster_id=cluster_id), "CA", "new", PlainLog) as replica:
         assert await readable(replica) == list(range(6))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["epaxos", "raft", "paxos", "vr", "zab"])
+async def test_a_reset_gets_a_replica_past_an_entry_without_an_intact_copy(autojump_clock, cluster_text, protocol):
+    async with running(small(cluster_text(3), protocol, log_bytes=ALL), lambda: PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(3))
+        await cluster.replicas["IR"].snapshot(fresh=True)
+        await cluster.stop("IR")
+        await trio.sleep(5)
+        await append(cluster.replicas["CA"], range(3, 7))
+        await damage(cluster, "CA", 4)
+        await trio.sleep(5)
+        await cluster.stop("VA")
+        cluster.launch("IR")
+        await trio.sleep(12)
+        assert not cluster.events("IR", "state_fetched")  # VA may yet return with that entry
+        await cluster.stop("IR")
+        with (disk := cluster.disks["IR"]).open(disk._owner, map_bytes=1 << 30) as mounted:
+            mounted.store.write(reset_records(mounted.store))
+        cluster.launch("IR")
+        await trio.sleep(20)
+        await append(cluster.replicas["IR"], [7])
+        assert await readable(cluster.replicas["CA"]) == without(4, 8)
+
+
+async def test_a_record_that_a_fetch_has_replaced_shortens_no_offer(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=100 * KIB), lambda: PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(3))
+        await damage(cluster, "IR", 1)
+        keys = list(cluster.replicas["IR"].dispatcher.driver.engine.repair.pending)
+        await cluster.stop("IR")
+        await trio.sleep(5)
+        await append(cluster.replicas["CA"], range(3, 30))
+        await trio.sleep(2)
+        await cluster.start("IR")
+        await until(lambda: cluster.events("IR", "state_fetched"))
+        await (ir := cluster.replicas["IR"]).barrier()
+        for key in keys:  # as a scrub does that comes before the deletion
+            ir.dispatcher.driver.post(Damaged(key))
+        await trio.sleep(3)
+        history = ir.dispatcher.driver.engine.applied.history
+        assert keys and history.intact_from == history.first_checkpoint and not ir.status()["damage"]
+
+
+async def spoil(directory, number):
+    file = trio.Path(directory, "records", "data.mdb")
+    await file.write_bytes((await file.read_bytes()).replace(b"<%d>" % number, b"<?>"))
+
+
+@pytest.mark.slow
+async def test_recover_admits_the_loss_of_entries_without_an_intact_copy(configure):
+    async with opened(configure(1), "CA", "old", PlainLog) as ca:
+        await append(ca, range(3))
+        await ca.snapshot(fresh=True)
+    assert epaxos.recover(["old/CA"], "whole")["complete"]
+    await spoil("old/CA", 1)
+    report = epaxos.recover(["old/CA"], "cut")
+    assert not report["complete"] and "no acknowledged write is lost" not in " ".join(_verdict(report))
+
+
+@pytest.mark.slow
+async def test_one_error_leads_past_the_damaged_last_page_of_a_restore(configure):
+    async with opened(config := configure(1), "CA", "old", PlainLog) as ca:
+        await append(ca, range(3))
+        await ca.backup("backup")
+    cluster_id = epaxos.restore("backup", config, "CA", data="new/CA")["cluster_id"]
+    await spoil("new/CA", 2)
+    async with opened(replace(config, cluster_id=cluster_id), "CA", "new", PlainLog) as ca:
+        await append(ca, [3])
+        ca.scrub()
+        await until(lambda: ca.dispatcher.driver.engine.applied.history.damaged)
+        with pytest.raises(epaxos.LogTruncated, match="damaged") as raised:
+            await anext(ca.log(key=b"k"))
+        assert numbers_of([await anext(ca.log(raised.value.first, key=b"k"))]) == [3]
