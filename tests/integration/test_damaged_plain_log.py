@@ -96,7 +96,9 @@ async def test_retention_passes_a_damaged_record_and_ends_the_alarm(autojump_clo
         await append(ir, [26])
         await trio.sleep(3)
         found = await readable(ir)
-        assert found.count(None) == 1 and {*range(6), *range(18, 27)} < set(found) and ir.status()["damage"]
+        whole = [entry async for entry in cluster.replicas["CA"].log(follow=False)]
+        others = numbers_of(entry for entry in whole if entry.checkpoint != whole[11].checkpoint)
+        assert found.count(None) == 1 and {0, 25, *others} < set(found) and ir.status()["damage"]
         await append(ir, range(27, 66))
         await until(lambda: not ir.status()["damage"])
 
