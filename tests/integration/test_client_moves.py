@@ -144,3 +144,42 @@ async def test_client_retries_writes_that_fill_the_window_of_their_session(
                 for command in ("INCR", "GET") * 10:
                     tasks.start_soon(kv.execute, command, "n")
         assert await kv.get("n") == b"10"
+
+
+async def lose_quorum(world: World) -> None:
+    world.cut_off("CA")
+    world.cut_off("VA")
+    await trio.sleep(5)
+
+
+async def test_reads_behind_writes_without_a_session_reach_a_replica(autojump_clock: MockClock, world: World) -> None:
+    async def refused(command: str) -> None:
+        with pytest.raises(Rejected, match="no_quorum"):
+            await kv.execute(command, "k")
+
+    async with world.client() as kv, trio.open_nursery() as tasks:
+        await kv.get("k")
+        await lose_quorum(world)
+        for command in "INCR", "INCR", "GET":
+            tasks.start_soon(refused, command)
+            await trio.sleep(0.1)
+        with trio.fail_after(21):
+            await kv.execute("EPAXOS", "STALE", "GET", "k")
+
+
+@pytest.mark.parametrize("size", [1, 2_000])
+async def test_client_that_has_moved_does_not_wait_for_a_trickle_of_refusals(
+    autojump_clock: MockClock, world: World, size: int
+) -> None:
+    async with world.client() as kv:
+        await kv.set("k", "")
+        await lose_quorum(world)
+        async with trio.open_nursery() as tasks:
+            for _ in range(105):  # CA begins to refuse these after 10 s
+                tasks.start_soon(kv.execute, "APPEND", "k", bytes(size))
+                await trio.sleep(0.1)
+            world.cluster.network.heal()
+            world.cut_off("CA")
+            with trio.fail_after(4):
+                await kv.set("lock", "renewed")
+        assert await kv.execute("STRLEN", "k") == 105 * size
