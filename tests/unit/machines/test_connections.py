@@ -11,7 +11,7 @@ import pytest
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.guards.guard import Guard
 from epaxos.machines.interface import DurableStateMachine, LostTransaction
-from tests.support.tills import Till
+from tests.support.tills import Careless, Till
 
 
 class Store:
@@ -170,3 +170,25 @@ def test_rollback_in_guessed_connection_stops_the_machine_only_once_commit_touch
         guard.commit(b"second")
         with pytest.raises(LostTransaction, match="move its database aside"):
             guard.commit(b"touch")
+
+
+@pytest.mark.parametrize("other", ["none", "unused", "target"])
+def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
+    class Dumping(Careless):
+        def commit(self, position):
+            self.dump = repr([position, *self.db.iterdump()])
+
+    class Copying(Dumping):
+        def commit(self, position):
+            super().commit(position)
+            with self.disk:
+                self.disk.execute("INSERT INTO t VALUES (?)", [self.dump])
+
+    with closing((Copying if other == "target" else Dumping)(":memory:")) as machine, closing(Store().db) as disk:
+        machine.disk = None if other == "none" else disk
+        guard = Guard(machine, lambda *_: None)
+        guard.start(b"")
+        guard.apply(b"5", is_query=False)
+        guard.commit(b"1")
+        with pytest.raises(LostTransaction):
+            guard.apply(b"again", is_query=False)
