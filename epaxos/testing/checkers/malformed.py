@@ -1,16 +1,15 @@
 """Tries empty, cut and non-UTF-8 variants of a machine's commands, since any client can send those.
 
-The caller's test has not asked for these commands, so nothing that they cause may fail it: no exception, warning,
-output or endless loop. Each variant gets a machine of its own, since it may leave half a change behind.
+They run only for a test that asks, since a machine may record its commands, or allocate whatever a wrong length says.
+Each variant gets a machine of its own, since it may leave half a change behind.
 """
 
 from __future__ import annotations
 
-import io
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import count
 from typing import Any, Final
 
@@ -31,8 +30,7 @@ def exceptions_at_variants(
 ) -> tuple[str, ...]:
     """Return one line for each type of exception that a variant raises. `opened` gives a new machine."""
     found: dict[type, str] = {}
-    output = io.TextIOWrapper(io.BytesIO(), "utf-8", "replace")
-    with warnings.catch_warnings(action="ignore"), redirect_stdout(output), redirect_stderr(output):
+    with warnings.catch_warnings(action="ignore"):
         for variant in _variants(commands):
             try:
                 with opened() as machine, suppress(Refused), _bounded():

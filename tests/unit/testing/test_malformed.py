@@ -1,13 +1,14 @@
 """`check_machine` reports what malformed commands cause, and fails no test for it."""
 
+import pickle
 import sys
 import warnings
-from dataclasses import replace
+from dataclasses import astuple
 
 import pytest
 
 import epaxos
-from epaxos.testing import check_machine
+from epaxos.testing import MachineReport, check_machine
 from tests.support.cluster import History
 
 COMMAND = b"add 12;"
@@ -43,14 +44,21 @@ def search_forever(command):
 def test_exception_at_a_variant_is_only_reported(parse, line):
     tracer, report = sys.gettrace(), checked(parse)
     assert [each[: len(line)] for each in report.exceptions] == [line]
-    assert report == (clean := replace(report, exceptions=())) and str(report) == str(clean)
     assert sys.gettrace() is tracer
 
 
-def test_refusal_of_a_variant_leaves_no_report_warning_or_output(capsys):
+def test_refusal_of_a_variant_is_not_reported_despite_a_warning():
     def refuse(command):
-        print(command)
         warnings.warn("malformed", stacklevel=1)
         raise epaxos.Refused("malformed")
 
-    assert checked(refuse).exceptions == () and capsys.readouterr() == ("", "")
+    assert checked(refuse).exceptions == ()
+
+
+def test_caller_that_ignores_exceptions_meets_no_variant_and_the_report_of_0_9_0():
+    variants = []
+    report = checked(variants.append)
+    commands, pairs, round_trips, hash_seeds = astuple(report)
+    assert pickle.loads(pickle.dumps(report)) == MachineReport(commands, pairs, round_trips, hash_seeds)
+    assert not variants
+    assert report.exceptions == report.exceptions == () and variants.count(b"") == 1
