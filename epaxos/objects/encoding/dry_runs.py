@@ -51,9 +51,9 @@ class DryRun(NamedTuple):
 class DryRunner:
     """Makes the dry runs for the types of one program. Several threads may use it at once."""
 
-    def __init__(self, forms: Mapping[type, Form], named: Forms, make_encoder: MakeEncoder) -> None:
-        """`named` has the forms that build the copies."""
-        self._forms, self._named = forms, named
+    def __init__(self, forms: Mapping[type, Form], named: Forms, make_encoder: MakeEncoder, home: str) -> None:
+        """`named` has the forms that build the copies. `home` is `Codec.home`."""
+        self._forms, self._named, self._home = forms, named, home
         uncopied = {kind: form._replace(check=forbid_copy) for kind, form in forms.items() if hasattr(kind, "__del__")}
         self._encoder = make_encoder({**forms, **uncopied})
         self._contents = {
@@ -76,7 +76,7 @@ class DryRunner:
                 encoded_bytes = max(encoded_bytes, len(chunk))
             except (TypeError, ValueError):
                 of_unstored[at] = self._encoder.encode(dict(self._digests_or_types(attributes)))[1]
-        sample = likenesses(values, self._forms) if is_sample else ()
+        sample = likenesses(values, self._forms, self._home) if is_sample else ()
         return DryRun(subjects, data, array("Q", digests), of_unstored, encoded_bytes, sample)
 
     def _digests_or_types(self, attributes: Mapping[str, Any]) -> Iterator[tuple[str, int | str]]:
