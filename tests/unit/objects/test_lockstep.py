@@ -114,3 +114,14 @@ def test_check_versions_pins_the_types_unless_the_pins_lack_them(option, advice)
     check_versions(new, {})
     with pytest.raises(MachineFault, match=advice):
         check_versions(new, pins)
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_replica_that_skips_the_snapshot_of_a_switch_has_its_state_compared(saves):
+    machine = ObjectMachine(new := shop(*CHANGES["new field"]))
+    for cls in shop(), new, new:
+        command, needs_snapshot = machine.revisions.next_switch(schema_of(cls).revisions)
+        if needs_snapshot and saves:
+            machine.save()
+        machine.apply(command)
+    assert machine.is_suspect != saves
