@@ -32,6 +32,7 @@ async def test_a_replica_that_was_down_too_long_fetches_a_snapshot(
         await cluster.start("IR")
         assert len(cluster.machines["IR"].commands) > 100
         assert int(await cluster.replicas["IR"].propose(b"last", writes=[b"k"])) == 151
+        await cluster.replicas["CA"].barrier()
         assert cluster.machines["IR"].commands == cluster.machines["CA"].commands
 
 

@@ -341,6 +341,7 @@ async def test_a_state_is_discarded_only_if_the_present_voters_have_another(worl
     await world.stop(host)
     assert "has no peer" in await failure(world, EXIT_USAGE, "reset-state", host.data, "--force")
     world.start(host)
+    await result(world, "status", "--at", host.name, "--wait", 10)
     await result(world, "members", "add", "R2")
     await world.stop(host)
     await result(world, "reset-state", host.data, "--force")
