@@ -14,7 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from unittest.mock import MagicMock, patch
+from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
 import trio
@@ -296,7 +296,7 @@ async def test_replica_failed_is_logged_only_for_a_running_replica(alone, caplog
         await fail("start")
         async with bare_nursery() as nursery:
             nursery.start_soon(fail, "replica")
-            yield MagicMock()
+            yield MagicMock(_retries=AsyncMock())
 
     async def program():
         async with alone(epaxos.VersionedMachine, log=logging.getLogger("program")):
