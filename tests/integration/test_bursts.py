@@ -87,6 +87,17 @@ async def test_burst_ends_while_another_site_keeps_conflicting_with_it(autojump_
 
 
 @pytest.mark.slow
+async def test_burst_on_a_shared_key_ends_although_a_reconnect_has_emptied_one_link(autojump_clock):
+    await check(Burst(sites=5, shared=True, idle_s=8, cut="AE", cut_s=0.5))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cut", ["AE", "ABCDE"])
+async def test_burst_on_a_shared_key_ends_although_links_break_in_its_middle(autojump_clock, cut):
+    await check(Burst(sites=5, shared=True, idle_s=8, cut=cut, cut_s=12))
+
+
+@pytest.mark.slow
 async def test_burst_of_a_raft_follower_is_not_repeated_by_its_retries(autojump_clock):
     assert (await check(Burst(protocol="raft"))).sent < 1.7
 

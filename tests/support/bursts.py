@@ -99,6 +99,12 @@ class Burst:
     senders: int = 1
     hot: bool = False
     """True if all large writes have one key."""
+    shared: bool = False
+    """True if all writes have one key, also the small ones, which then begin before the burst."""
+    cut: str = ""
+    """The sites between which the links break for a second."""
+    cut_s: float = 0
+    """The time from the start of the burst until they break."""
     idle_s: int = 0
     """The time before the burst. An idle cluster gets a fixed quorum."""
     barrier_s: int = 0
@@ -160,7 +166,7 @@ class _Run:
 
     async def write_small(self, name: str) -> None:
         while True:
-            took_s = await write(self.cluster.replicas[name], name.encode())
+            took_s = await write(self.cluster.replicas[name], b"hot" if self.burst.shared else name.encode())
             self.waits_s[name], self.served_s[name] = max(self.waits_s[name], took_s), trio.current_time()
             if took_s > 1:
                 self.troubled_s = trio.current_time()
@@ -171,9 +177,17 @@ class _Run:
             await trio.sleep(self.burst.barrier_s)
             await succeeds(self.cluster.replicas[self.names[0]].propose(b"barrier"))
 
+    async def break_links(self) -> None:
+        if self.burst.cut:
+            await trio.sleep(self.burst.cut_s)
+            self.cluster.network.cut(*self.burst.cut)
+            await trio.sleep(1)
+            self.cluster.network.heal()
+
     async def write_large(self, at: int) -> None:
         burst, name = self.burst, f"k{at}"
-        command, keys = name.encode().ljust(burst.kb * 1_000), [b"hot" if burst.hot else name.encode()]
+        command = name.encode().ljust(burst.kb * 1_000)
+        keys = [b"hot" if burst.hot or burst.shared else name.encode()]
         if burst.retry:
             session = self.sessions[at % len(self.sessions)]
             number = session.take()
@@ -206,12 +220,15 @@ async def measure(burst: Burst) -> Figures:
     async with regions(burst.protocol, burst.sites, burst.rtt_ms, **limits) as (cluster, names):
         run = _Run(burst, cluster, names)
         await run.prepare()
-        began_s = trio.current_time()
+        began_s = trio.current_time() + 2 * burst.shared
         with patch.object(network._Pipe, "_put", counted), trio.move_on_after(3 * burst.link_s + 2 * CALM_S) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run.write_barrier)
                 for name in names:
                     nursery.start_soon(run.write_small, name)
+                if burst.shared:
+                    await trio.sleep_until(began_s)
+                nursery.start_soon(run.break_links)
                 for at in range(burst.count):
                     nursery.start_soon(run.write_large, at)
                 while not run.is_calm():  # noqa: ASYNC110 (calm is the absence of events)
