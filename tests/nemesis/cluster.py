@@ -95,7 +95,8 @@ class Cluster:
         async def one(key):
             if self.version:
                 return await site.insist("state", key=key, stale=site.name == READER)
-            return self.ledger.saw(key, (await site.insist("entries", key=key))[0])
+            # A site goes on with a call that was given up. On a busy host, early retries would pile up whole reads.
+            return self.ledger.saw(key, (await site.insist("entries", key=key, wait_s=120))[0])
 
         return dict(zip(KEYS, await for_each(KEYS, one), strict=True))
 
