@@ -1,4 +1,7 @@
-"""Pay each line of a file once, through any crash: `python payroll.py CA payments.txt`, beside ledger.py."""
+"""Pay each line of a file once, through any crash: `python payroll.py CA payments.txt`, beside ledger.py.
+
+`payments.txt.db` has the progress by line number. So never change a file that was begun: new payments need a new name.
+"""
 
 import sqlite3
 import sys
