@@ -8,7 +8,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import product, takewhile
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -41,6 +41,8 @@ SINCE = {"SHOUT hello": NEWEST_VERSION, "SET lease CA EX 1000": 2, "EXPIRE lease
 """Commands, and the cluster versions that they need."""
 EARLIER = [each for each in RELEASES if each.schema < NEWEST_VERSION]
 """The releases whose upgrade raises the cluster version."""
+UNNAMED = list(takewhile(lambda each: each.version != "0.5.0", RELEASES))
+"""The releases whose status names no release."""
 MIXED = [*((each, "epaxos") for each in RELEASES[1:]), *((each, "raft") for each in EARLIER[1:])]
 """The release and the protocol of each mixed cluster."""
 
@@ -91,10 +93,11 @@ async def test_replicas_are_upgraded_one_by_one_under_load(
 ) -> None:
     """What the clients saw is linearizable, so no acknowledged write was lost, whichever versions served it.
 
-    A release of today's schema has no upgrade to finish, so its replicas also go back here.
+    The replicas also go back to the last release, and to any other of today's schema.
     """
     spec = ClusterSpec(names=NAMES, directory=tmp_path, protocol=protocol, program=released)
-    programs = [ClusterSpec.program] if release in EARLIER else [ClusterSpec.program, released]
+    goes_back = release == RELEASES[-1] or release not in EARLIER
+    programs = [ClusterSpec.program, released] if goes_back else [ClusterSpec.program]
     with trio.fail_after(len(programs) * WITHIN_S):
         async with local_cluster(spec) as cluster:
             await cluster.wait_ready(within_s=WITHIN_S)
@@ -231,7 +234,7 @@ async def test_a_mixed_cluster_has_one_state(
             await compare("two:", 0)
             line = [*ClusterSpec.program, "status", "--config", str(tmp_path / "cluster.toml")]
             said = (await trio.run_process(line, capture_stdout=True, capture_stderr=True)).stderr.decode()
-            named = max(release.version, "0.4.0 or earlier")  # the status of those names no release
+            named = "0.4.0 or earlier" if release in UNNAMED else release.version
             assert f"IR runs epaxos {named}," in said and said.count("runs epaxos") == 1
             await restart("IR", released, fetching=True)
             await compare("fetched:", 2)

@@ -7,10 +7,13 @@ import secrets
 import sqlite3
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 import epaxos
+
+IS_0_9_0 = epaxos.__version__ == "0.9.0"
+"""That release lacks `DatabaseMachine` and `retry_s`, and ignores `lockstep`."""
 
 
 class Tickets(epaxos.StateMachine):
@@ -68,6 +71,27 @@ class StoredTickets(epaxos.DurableStateMachine):
         self.db.close()
 
 
+class MarkedTickets(object if IS_0_9_0 else epaxos.DatabaseMachine):
+    """What `StoredTickets` becomes with the upgrade, on the same database."""
+
+    apply, save, load = StoredTickets.apply, StoredTickets.save, StoredTickets.load
+
+    def connect(self):
+        db = StoredTickets().db
+        db.execute("INSERT OR IGNORE INTO position VALUES (1, x'')")
+        db.commit()
+        return db
+
+    def read_position(self):
+        return self.db.execute("SELECT position FROM position").fetchone()[0]
+
+    def move_position(self, old, new):
+        return bool(self.db.execute("UPDATE position SET position = ? WHERE position = ?", (new, old)).rowcount)
+
+    def savepoint(self):
+        return nullcontext()
+
+
 class Dispenser(epaxos.Replicated):
     """The same as an object."""
 
@@ -84,10 +108,16 @@ class Dispenser(epaxos.Replicated):
         return self.given
 
 
+class LockstepDispenser(Dispenser):
+    """The revision of its method changes when the upgrade is finished."""
+
+    lockstep = True
+
+
 @contextmanager
-def open_machine(machine, file, name, data):
+def open_machine(machine, file, name, data, **options):
     with epaxos.open_replica(file, name, machine, data=data) as replica:
-        yield replica, partial(replica.propose, writes=[b"tickets"]), lambda: replica.read(b"?").split()
+        yield replica, partial(replica.propose, writes=[b"tickets"], **options), lambda: replica.read(b"?").split()
 
 
 @contextmanager
@@ -105,8 +135,8 @@ def open_log(file, name, data):
 
 
 @contextmanager
-def open_object(file, name, data):
-    with epaxos.replicate(Dispenser, file, name, data=data) as dispenser:
+def open_object(cls, file, name, data):
+    with epaxos.replicate(cls, file, name, data=data) as dispenser:
         yield epaxos.replica_of(dispenser), dispenser.take, dispenser.listed
 
 
@@ -125,8 +155,11 @@ KINDS = {
     "machine": partial(open_machine, Tickets),
     "versioned": partial(open_machine, VersionedTickets),
     "durable": partial(open_machine, StoredTickets),
+    "database": partial(open_machine, StoredTickets if IS_0_9_0 else MarkedTickets),
+    "retried": partial(open_machine, Tickets, **({} if IS_0_9_0 else {"retry_s": 30})),
     "log": open_log,
-    "object": open_object,
+    "object": partial(open_object, Dispenser),
+    "lockstep": partial(open_object, LockstepDispenser),
     "sql": open_sql,
 }
 """Each yields the replica, a function that returns a new ticket's number, and one that lists all tickets."""
