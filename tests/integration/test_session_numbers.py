@@ -16,7 +16,7 @@ from epaxos.machines.interface import PlainLog
 from epaxos.packing import unpack_commands
 from epaxos.sessions.session import CLOSED_RETRIES
 from epaxos.sessions.stamps import WINDOW, stamp_of
-from tests.support.cluster import History, cut_off, running
+from tests.support.cluster import History, cut_off, running, until
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import ask, connected, open_sites
 
@@ -212,3 +212,22 @@ def test_an_error_in_a_thread_leaves_only_a_resumed_session_open(opening):
         with pytest.raises(epaxos.Rejected) as caught, replica.session(resume=resumed) as session:
             session.propose(b"row", number=1)
         assert pickle.loads(pickle.dumps(caught.value)).may_have_applied
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("resumes", [False, True])
+async def test_a_rejected_number_that_the_program_has_read_goes_to_no_other_call(autojump_clock, cluster, resumes):
+    replica = cluster.replicas["CA"]
+    async with replica.session() as session:
+        cut_off(cluster, "CA")
+        await until(lambda: replica.dispatcher.driver.engine.is_cut_off)
+        with pytest.raises(epaxos.Rejected):
+            await session.propose(b"row")
+        stored = session.last
+        cluster.network.heal()
+        assert await session.propose(b"row") == b"1"
+        if resumes:  # that was the retry, and a crash has lost its result
+            async with replica.session(resume=(session.id, stored)) as second:
+                assert await second.propose(b"row") == b"1"
+        else:  # that was another row, and this is the retry
+            assert await session.propose(b"row", number=stored) == b"2"
