@@ -163,3 +163,13 @@ def test_retry_s_works_under_threads_and_asyncio_and_checks_its_value(cluster_te
             assert await replica.propose(b"second", retry_s=60) == await replica.read(b"?", retry_s=60) == b"2"
 
     asyncio.run(main())
+
+
+@pytest.mark.trio
+async def test_retry_s_ends_at_a_replica_that_has_stopped_between_two_incarnations(autojump_clock, make_config):
+    async with running(make_config(1), lambda: History) as cluster:
+        replica = cluster.replicas["CA"]
+        await replica.propose(b"first", retry_s=60)
+    replica.dispatcher.detach()  # as after a fetch whose snapshot did not load
+    with pytest.raises(epaxos.Rejected, match="closed"):
+        await replica.propose(b"late", retry_s=60)
