@@ -98,6 +98,23 @@ async def test_burst_on_a_shared_key_ends_although_links_break_in_its_middle(aut
 
 
 @pytest.mark.slow
+async def test_burst_on_a_shared_key_ends_although_one_link_is_much_wider(autojump_clock):
+    await check(Burst(sites=5, shared=True, idle_s=8, burst_s=16, rates=(10, 1, 1, 1)))
+
+
+@pytest.mark.slow
+async def test_burst_on_a_shared_key_ends_although_all_links_differ(autojump_clock):
+    figures = await measure(Burst(sites=5, shared=True, idle_s=8, rates=(1, 1.5, 2, 4)))
+    # The second attempt begins after 16 s, and the site on the narrowest link then needs 32 s to receive it.
+    assert figures.again <= 2.5 and figures.sent <= 3.5 and figures.wait_s <= 16 + 32
+
+
+@pytest.mark.slow
+async def test_recoveries_of_a_burst_fill_no_other_links(autojump_clock):
+    assert (await check(Burst(sites=5, shared=True, idle_s=8, seed=1))).wait_s < 5
+
+
+@pytest.mark.slow
 async def test_burst_of_a_raft_follower_is_not_repeated_by_its_retries(autojump_clock):
     assert (await check(Burst(protocol="raft"))).sent < 1.7
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import asynccontextmanager
@@ -109,6 +110,10 @@ class Burst:
     """The time before the burst. An idle cluster gets a fixed quorum."""
     barrier_s: int = 0
     """The pause between writes without a key at the first site, which conflict with the whole burst. 0 is none."""
+    rates: tuple[float, ...] = ()
+    """The rate of the sender's link to each peer, in units of `mbit`, if they differ."""
+    seed: int = 0
+    """Unless it is 0, it draws a delay for each link, and a time below 50 ms at which each large write begins."""
     has_setting: bool = False
     """True if `limits.flight_bytes` is what a narrow link carries in a second."""
 
@@ -150,9 +155,13 @@ class _Run:
         self.waits_s = dict.fromkeys(names, 0.0)
         self.served_s = dict.fromkeys(names, 0.0)
         self.troubled_s = 0.0
+        self.rng = random.Random(burst.seed)
 
     async def prepare(self) -> None:
         burst, sender = self.burst, self.senders[0]
+        for pair in itertools.combinations(self.names, 2) if burst.seed else ():
+            there, back = self.cluster.network.wires(*pair)
+            there.delay_us = back.delay_us = self.rng.randrange(10_000, 110_000)
         await trio.sleep(burst.idle_s)
         for at in range(max(burst.senders, burst.count // SESSION_CALLS + 1) * burst.retry):
             async with self.cluster.replicas[self.senders[at % burst.senders]].session(close=False) as session:
@@ -163,6 +172,9 @@ class _Run:
                 wire = self.cluster.network.wire(*pair)
                 wire.bytes_per_s = burst.mbit * MBIT
                 wire.window_bytes = max(network.WINDOW_BYTES, wire.bytes_per_s * burst.rtt_ms // 200)
+        for peer, rate in zip(self.names, burst.rates, strict=False):
+            for wire in self.cluster.network.wires(sender, peer):
+                wire.bytes_per_s = int(rate * burst.mbit * MBIT)
 
     async def write_small(self, name: str) -> None:
         while True:
@@ -188,6 +200,8 @@ class _Run:
         burst, name = self.burst, f"k{at}"
         command = name.encode().ljust(burst.kb * 1_000)
         keys = [b"hot" if burst.hot or burst.shared else name.encode()]
+        if burst.seed:
+            await trio.sleep(self.rng.random() / 20)
         if burst.retry:
             session = self.sessions[at % len(self.sessions)]
             number = session.take()

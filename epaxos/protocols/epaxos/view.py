@@ -48,7 +48,10 @@ _MESSAGES: Final = (
 )
 
 
-_OF_LANES: Final = ("HighestSlots", "HighestSlotsOK", "Survey", "SurveyOK", "ReadDeps", "ReadDepsOK", "CheckpointSoon")
+_OF_LANES: Final = (
+    *("HighestSlots", "HighestSlotsOK", "Survey", "SurveyOK", "ReadDeps", "ReadDepsOK"),
+    *("CheckpointSoon", "StillSending"),
+)
 """The messages that are about no instance."""
 _ANY: Final = "any"
 """The phase that is counted for a message about no instance."""

@@ -129,7 +129,7 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
     - If C and D agree with x, its fast quorum may have been A, C and D. Either verdict could be wrong, so the recovery
       waits for y. It keeps x once y is a NOP or depends on x (W2).
     """
-    assert recovery.candidate is not None
+    assert recovery.candidate is not None and recovery.candidate.payload is not None
     keep: Verdict | None
     keep, give_up = (recovery.candidate.payload, recovery.candidate.dep), (NOP, state.zero)
     # Some conflicting instances went unreported, and any of them may prove that the recovered command was not decided.

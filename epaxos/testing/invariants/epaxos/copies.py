@@ -1,4 +1,4 @@
-"""A large batch crosses a live link once (R5)."""
+"""A large batch crosses a live link once (R5, R10)."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ from collections.abc import Hashable
 from itertools import count
 
 from epaxos.command import Batch
-from epaxos.ids import InstanceId, ReplicaId
+from epaxos.ids import Ballot, InstanceId, ReplicaId
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.epaxos.echo import PROBE
 from epaxos.protocols.epaxos.messages import (
     SHORT_ACCEPT_SINCE,
+    SHORT_RECOVERY_SINCE,
     Accept,
     Commit,
     CommitQuery,
     HighestSlots,
     HighestSlotsOK,
     PreAccept,
+    RecoverOK,
 )
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.epaxos.state import State
@@ -38,12 +40,15 @@ class _Link:
         """The moment at which each batch last left."""
         self.skipped: set[InstanceId] = set()
         """The ids whose thrifty PreAccept left this peer out. It gets their batch with Accept, and with Commit."""
+        self.answered: set[tuple[InstanceId, Ballot]] = set()
+        """The id and ballot of each RecoverOK."""
 
 
 class SingleCopy(Invariant):
     """PreAccept, Accept and Commit carry a batch again only on a new connection, or after the echo of a later probe.
 
-    That holds whatever is lost. Only the first Accept of a recovery may repeat a batch, and R6 bounds those.
+    That holds whatever is lost. Only the first Accept of a recovery may repeat a batch, and R6 bounds those. The
+    first answer to Recover has no large batch.
     """
 
     name = "single_copy"
@@ -68,6 +73,15 @@ class SingleCopy(Invariant):
             case Send(peers=peers, message=PreAccept() | Accept() | Commit() as message):
                 if isinstance(protocol, EPaxos) and _applies(protocol.state, message):
                     self._carry(incarnation, protocol.state, peers, message)
+            case Send(peers=(peer,), message=RecoverOK() as answer) if isinstance(protocol, EPaxos):
+                self._answer(incarnation, protocol.state, self._links[incarnation, peer], answer)
+
+    def _answer(self, incarnation: Incarnation, state: State, link: _Link, answer: RecoverOK) -> None:
+        """After a restart, an earlier incarnation may have given the first answer."""
+        is_first = incarnation.number == 1 and (answer.id, answer.ballot) not in link.answered
+        if is_first and state.now.version >= SHORT_RECOVERY_SINCE and state.echoes.is_large(answer.payload):
+            raise self.no(f"{incarnation} answers the first Recover of {answer.id} with its batch")
+        link.answered.add((answer.id, answer.ballot))
 
     def _carry(
         self, incarnation: Incarnation, state: State, peers: tuple[ReplicaId, ...], message: PreAccept | Accept | Commit

@@ -66,7 +66,7 @@ class RegisteredForEver(Invariant):
             self._know(message.id, message.payload)
         elif isinstance(message, ValidateOK):
             self._register(incarnation.replica, message.id)
-        elif isinstance(message, RecoverOK) and message.registered and isinstance(message.payload, Batch):
+        elif isinstance(message, RecoverOK) and message.registered:
             self._know(message.id, message.payload)
             self._register(incarnation.replica, message.id)
 
@@ -79,9 +79,9 @@ class RegisteredForEver(Invariant):
             for mode in range(1 + writes):
                 last[mode] = max(last[mode], id_.slot)
 
-    def _know(self, id_: InstanceId, batch: Batch) -> None:
+    def _know(self, id_: InstanceId, batch: Batch | None) -> None:
         touches = self._touches[id_]
-        if not touches:
+        if not touches and batch is not None:
             for command in self.record.unpack(batch).touches:
                 for key, writes in command:
                     touches[key] = writes or touches.get(key, False)

@@ -37,6 +37,9 @@ async def send_a_burst(life: Life) -> None:
             path.bytes_per_s = bytes_per_s
 
     limit(BYTES_PER_S)
+    if life.rng.random() < 0.5:  # some peers then get each batch long before a quorum does
+        for path in paths:
+            path.bytes_per_s = BYTES_PER_S * life.rng.choice([1, 1, 2, 10])
     life.trouble("narrow links", [sender], partial(limit, None))
     began_s = trio.current_time()
     async with trio.open_nursery() as nursery:
