@@ -193,6 +193,7 @@ class _Recorder:
         state = coordinator.state
         instance = state.live[InstanceId(EPOCH, coordinator.next_slot - 1, state.me)]
         assert instance.leading is not None
+        plan = instance.leading.plan  # R11 may have replaced it
         init_dep = self._value((instance.leading.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
         limits = self._incarnations[state.me].limits
