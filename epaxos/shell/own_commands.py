@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from epaxos.engine.core import Engine
 from epaxos.engine.submission import Submit
+from epaxos.engine.turn import Turn
 from epaxos.errors import TRANSIENT, Rejected, Unknown
 from epaxos.runtime.clock import now_us
 from epaxos.sessions.stamps import pack_open
@@ -25,9 +26,9 @@ class OwnCommands:
 
     def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
         self.undecided_s = 0
-        """The samples in which writes waited, since the last one was decided. The driver resets it."""
+        """The samples in which writes waited, since the last one was decided in time."""
         self.unanswered_s = 0
-        """The samples in which commands waited, since the last one got its reply. The driver resets it."""
+        """The samples in which commands waited, since the last one got its reply in time."""
         self._engine = engine
         self._secret = secret
         self._submit = submit
@@ -38,6 +39,13 @@ class OwnCommands:
         """For how long this replica's commands have not completed, or 0 if that is less than the timeout."""
         seconds = max(self.undecided_s, self.unanswered_s)
         return seconds if seconds > self._timeout_s else 0
+
+    def observe(self, turn: Turn) -> None:
+        """Reset the counts if a command has completed in time. On a slow link all do so after their clients left."""
+        if self.undecided_s and any(us <= self._timeout_s * 1e6 for us, _ in turn.commits):
+            self.undecided_s = 0
+        if self.unanswered_s and any(us <= self._timeout_s * 1e6 for us, _ in turn.executions):
+            self.unanswered_s = 0
 
     def sample(self) -> None:
         """Count one second, and send a probe if nothing else can end a stall."""
@@ -53,7 +61,7 @@ class OwnCommands:
         return seconds + 1 if waits or seconds >= self._timeout_s else max(0, seconds - 1)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`. The driver resets the counts, as for any command."""
+        """See `submission.Waiter`. `observe` resets the counts, as for any command."""
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
         """See `submission.Waiter`. A replica that refuses at once, as a learner or a busy one does, lets none wait."""
