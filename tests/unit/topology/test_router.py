@@ -129,3 +129,9 @@ def test_an_acknowledgement_is_never_early_and_waits_no_longer_than_its_slack(be
     bench.send(1, packet())
     assert bench.wake() == (DELAY_US, [packet(b"x")])
     assert bench.wake() == (DELAY_US + 1 + SLACK_US, [packet()])
+
+
+def test_device_that_is_down_loses_its_packets_and_the_router_goes_on(bench: Bench) -> None:
+    bench.pairs[1][0].shutdown(socket.SHUT_WR)
+    bench.send(0, packet(b"x"))
+    assert bench.wake() == (DELAY_US, [])
