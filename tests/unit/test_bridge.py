@@ -399,3 +399,21 @@ def test_several_loops_call_at_once_and_one_may_close_before_its_outcome(loop):
         bridge.soon(work.release.set)
         assert list(pool.map(lambda name: asyncio.run(many(name)), "abc")) == [[name] * 50 for name in "abc"]
         waiting.close()
+
+
+def test_calls_begin_in_the_order_in_which_they_were_made():
+    begun = []
+
+    async def note(number):
+        begun.append(number)
+
+    with running() as bridge:
+        for size in range(2, 30):  # each round has idle tasks, and a new one
+            posted = threading.Event()
+            bridge.soon(posted.wait, WITHIN_S)
+            futures = [bridge.call(note, number) for number in range(size)]
+            posted.set()
+            for future in futures:
+                future.result(WITHIN_S)
+            assert begun == list(range(size))
+            begun.clear()
