@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.client import Change, Client
+from epaxos.client import Change, Client, ResponseError
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.server.connection import Connection
 from epaxos.protocols.registry import BASELINES
@@ -252,3 +252,9 @@ async def test_a_short_outage_disconnects_no_subscriber(autojump_clock: MockCloc
     world.heal("CA")
     await trio.sleep(7)
     assert b"pong" in await ask(subscriber, b"PING")
+
+
+async def test_a_refused_blocking_command_names_the_remedy(autojump_clock: MockClock, world: World) -> None:
+    async with world.client() as kv:
+        with pytest.raises(ResponseError, match="retry_ms=0"):
+            await kv.execute("BRPOP", "jobs", 1)
