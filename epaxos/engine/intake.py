@@ -24,7 +24,7 @@ from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import no_voter
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.engine.snapshot.store import no_state
-from epaxos.engine.submission import NO_CLIENT, Backlog, StaleRead, Submit
+from epaxos.engine.submission import Backlog, Cleanup, StaleRead, Submit
 from epaxos.errors import Rejected
 from epaxos.packing import unpack_commands
 from epaxos.sessions.stamps import SessionId
@@ -103,10 +103,10 @@ class Intake:
             submit.waiter.fail(0, submit.count, Rejected("busy", detail))
         elif is_opening(submit.run) and (refused := self._refuse_session(submit.run)):
             submit.waiter.fail(0, submit.count, refused)
-        elif self._memory.refusal and not self.no_room and submit.waiter is not NO_CLIENT:
+        elif self._memory.refusal and not self.no_room and not isinstance(submit.waiter, Cleanup):
             self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
         else:
-            refused = None if submit.waiter is NO_CLIENT else self.no_room
+            refused = None if self.no_room is None or isinstance(submit.waiter, Cleanup) else self.no_room
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
     def _refuse_session(self, packed: bytes) -> Rejected | None:

@@ -17,7 +17,7 @@ from typing import Final
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.queue import Queue
 from epaxos.engine.batching.slices import CommandSlice
-from epaxos.engine.submission import NO_CLIENT
+from epaxos.engine.submission import Cleanup
 from epaxos.errors import Rejected
 from epaxos.packing import cut_packed, keys_read, read_mask
 
@@ -84,7 +84,7 @@ class Headroom:
         return not slice_.awaits_earlier and self._admit_large(slice_, added_bytes)
 
     def _admit_large(self, slice_: CommandSlice, added_bytes: int) -> bool | Sequence[CommandSlice]:
-        if self.refusal and slice_.waiter is not NO_CLIENT and not all(mask := self.passes(slice_.packed)):
+        if self.refusal and not isinstance(slice_.waiter, Cleanup) and not all(mask := self.passes(slice_.packed)):
             return self._reject(slice_, self.refusal, mask)  # it was queued before a replica reached its limit
         if slice_.count > 1 and slice_.growth > self.share_bytes // 4:
             return self._halve(slice_)

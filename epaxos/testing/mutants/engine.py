@@ -176,7 +176,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="writes-on-a-full-disk",
         story="a replica whose disk is full takes what its clients write",
-        edits=(("epaxos.engine.intake", "None if submit.waiter is NO_CLIENT else self.no_room", "None"),),
+        edits=(("epaxos.engine.intake", "self.no_room is None or isinstance(submit.waiter, Cleanup)", "True"),),
         n=3,
         needs=(FULL_DISK,),
         quick=True,

@@ -1,0 +1,120 @@
+"""An element that was popped for a blocked client is delivered or pushed back, once. Any other end is logged."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.net.endpoint import DRAIN_S
+from tests.support.gateway import Site, ask, receive_rest, settled, words
+from tests.support.silence import world
+
+__all__ = ["world"]  # the fixture
+pytestmark = pytest.mark.trio
+
+ONE = b":1\r\n"
+
+
+async def popping(world, job=b"job"):
+    """Return a worker at IR whose pop is under way."""
+    await ask(world.call("CA"), "rpush jobs", job)
+    await trio.sleep(1)
+    await (worker := world.call("IR")).send_all(words("brpop jobs 0"))
+    await trio.sleep(0.005)
+    return worker
+
+
+async def stop(gateway):
+    await gateway.accept(await trio.open_tcp_listeners(0, host="127.0.0.1"), gateway.serve, trio.lowlevel.checkpoint)
+
+
+@pytest.mark.parametrize("world", ["epaxos", pytest.param("raft", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.parametrize("changes_epoch", [False, True])
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_a_push_back_outlasts_an_outage(autojump_clock, world, monkeypatch, changes_epoch, has_left):
+    await (await popping(world)).aclose()
+    dispatcher, pushing = world.cluster.replicas["IR"].dispatcher, trio.Event()
+    submit = dispatcher.submit
+
+    def push(*request):
+        if not pushing.is_set():
+            for peer in "CA", "VA":
+                world.cluster.network.wire(*((peer, "IR") if has_left else ("IR", peer))).stall()
+        pushing.set()
+        submit(*request)
+
+    monkeypatch.setattr(dispatcher, "submit", push)
+    await pushing.wait()
+    await trio.sleep(0.2)
+    world.cluster.network.cut("IR", "CA")
+    world.cluster.network.cut("IR", "VA")
+    await trio.sleep(15)
+    if changes_epoch:
+        await world.cluster.replicas["CA"].switch_protocol("paxos")
+    world.heal("IR")
+    await trio.sleep(10)
+    assert await ask(world.call("CA"), "llen jobs") == ONE
+    assert not world.gateways["IR"].blocked_clients.holds_elements
+
+
+@pytest.mark.parametrize("size", [1, 500_000])
+async def test_a_push_back_passes_the_memory_limit(autojump_clock, world, size):
+    await (await popping(world, bytes(size))).aclose()
+    driver = world.cluster.replicas["IR"].dispatcher.driver
+    driver.post(MemoryFull(driver.engine.me, "full", 1 << 30))
+    await trio.sleep(3)
+    assert await ask(world.call("CA"), "llen jobs") == ONE
+    assert (await ask(world.call("IR"), "rpush jobs new")).startswith(b"-OOM")
+
+
+@pytest.mark.parametrize("slow_s", [6, 14])  # before and after the deadline of the pop
+async def test_a_stop_waits_for_a_slow_pop(autojump_clock, world, slow_s):
+    await ask(world.call("CA"), "rpush jobs job")
+    await trio.sleep(1)
+    for peer in "CA", "VA":
+        world.cluster.network.wire(peer, "IR").bytes_per_s = 800_000 // slow_s
+    await ask(world.call("CA"), "lpush jobs", bytes(800_000))
+    await (worker := world.call("IR")).send_all(words("brpop jobs 0"))
+    await trio.sleep(0.005)
+    await stop(world.gateways["IR"])
+    await world.cluster.stop("IR", cancel=True)
+    delivered = (await receive_rest(worker)).count(b"job\r\n")
+    assert await ask(world.call("CA"), "llen jobs") == b":%d\r\n" % (2 - delivered)
+    assert "elements_lost" not in world.said.getvalue()
+
+
+async def test_a_stop_pushes_back_an_element_behind_a_missing_reply(autojump_clock, nursery):
+    site = Site(nursery)
+    await site.ask("rpush jobs job")
+    site.replica.holding = True
+    await site.client("incr n", "brpop jobs 0")
+    site.replica.holding = False
+    site.replica.answer(2)
+    await stop(site.gateway)
+    assert await site.ask("llen jobs") == ONE
+
+
+@pytest.mark.parametrize(("is_cut_off", "within_s"), [(True, DRAIN_S + 0.1), (False, 30)])
+async def test_a_stop_that_gives_up_logs_it(autojump_clock, nursery, is_cut_off, within_s):
+    site = Site(nursery)
+    await site.ask("rpush jobs job")
+    site.replica.holding, site.replica.is_cut_off = True, is_cut_off
+    await site.client("brpop jobs 0")
+    await site.client("brpop empty 0")
+    with trio.fail_after(within_s):
+        await stop(site.gateway)
+    assert "elements_lost" in (said := site.said.getvalue()) and "jobs" in said and "empty" not in said
+
+
+async def test_a_push_back_to_another_type_is_logged(autojump_clock, nursery):
+    site = Site(nursery)
+    await site.ask("rpush jobs job")
+    site.replica.holding = True
+    await (await site.client("brpop jobs 0")).aclose()
+    await site.client("set jobs text")
+    site.replica.holding = False
+    site.replica.answer(1)
+    site.replica.answer(2)
+    await settled()
+    assert "elements_lost" in site.said.getvalue()
