@@ -85,6 +85,9 @@ class RegisteredForEver(Invariant):
             for command in self.record.unpack(batch).touches:
                 for key, writes in command:
                     touches[key] = writes or touches.get(key, False)
+            for replica in range(MAX_REPLICAS):  # its messages so far may have left the batch out (R10)
+                if (replica, id_) in self._known:
+                    self._register(replica, id_)
 
     def _answer(self, incarnation: Incarnation, id_: InstanceId, dep: Vector, named: Vector) -> None:
         replica = incarnation.replica
