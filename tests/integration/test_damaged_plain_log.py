@@ -7,7 +7,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.cli.backup import _verdict
+from epaxos.cli.backup import _best_source, _verdict
 from epaxos.engine.snapshot.store import reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
@@ -18,6 +18,7 @@ from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import KIB, running, set_world, small, until
 from tests.support.health import statuses
+from tests.support.members import join
 from tests.support.plain_log import append, numbers_of, replace_disk
 
 pytestmark = pytest.mark.trio
@@ -25,14 +26,14 @@ pytestmark = pytest.mark.trio
 ALL = 100 << 20
 
 
-async def damage(cluster, name, number):
+async def damage(cluster, name, number, *, is_found=True):
     """Damage the records with an entry, and report all damage as a scrub does."""
     await trio.sleep(1)
     disk = cluster.disks[name]._disk
     for key, _ in list(scan_keys(disk, b"", END_OF_KEYS)):
         if not is_corrupt(disk, key) and b"<%d>" % number in disk.get(key):
             disk.damage(key)
-        if is_corrupt(disk, key):
+        if is_found and is_corrupt(disk, key):
             cluster.replicas[name].dispatcher.driver.post(Damaged(key))
     await trio.sleep(3)
 
@@ -101,6 +102,77 @@ async def test_retention_passes_a_damaged_record_and_ends_the_alarm(autojump_clo
         assert found.count(None) == 1 and {0, 25, *others} < set(found) and ir.status()["damage"]
         await append(ir, range(27, 66))
         await until(lambda: not ir.status()["damage"])
+        await cluster.stop("IR")
+        await cluster.start("IR")
+        assert not cluster.replicas["IR"].status()["damage"]
+
+
+async def test_the_alarm_outlasts_a_restart_and_the_last_intact_voter_stays(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(6))
+        await damage(cluster, "CA", 3)
+        await cluster.stop("CA")
+        await cluster.start("CA")
+        assert cluster.replicas["CA"].status()["damage"]
+        for asked in ("CA", "VA"):
+            with pytest.raises(epaxos.Rejected, match=r"last intact copy.*CA is damaged"):
+                await cluster.replicas[asked].remove_members("VA", "IR")
+        await cluster.replicas["VA"].remove_members("CA", "IR")
+        assert await readable(cluster.replicas["VA"]) == list(range(6))
+
+
+async def test_damaged_voters_can_remove_only_a_stopped_one(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
+        await append(ca := cluster.replicas["CA"], range(3))
+        for number, name in enumerate(cluster.config.names):
+            await damage(cluster, name, number)
+        with pytest.raises(epaxos.Rejected, match="IR may have the last intact copy"):
+            await ca.remove_members("IR")
+        await cluster.stop("IR")
+        await ca.remove_members("IR")
+
+
+async def test_a_learner_with_the_short_log_of_a_damaged_source_displaces_no_whole_one(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=ALL), lambda: PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(12))
+        await damage(cluster, "CA", 3)
+        await cluster.stop("VA", "IR")
+        join(cluster, "OR")
+        await trio.sleep(20)
+        await cluster.start("VA", "IR")
+        await trio.sleep(5)
+        with pytest.raises(epaxos.Rejected, match=r"OR lacks entries that (VA|IR) has"):
+            await cluster.replicas["VA"].add_members("OR")
+        await cluster.replicas["VA"].remove_members("CA")
+        await cluster.replicas["VA"].add_members("OR")
+        with pytest.raises(epaxos.Rejected, match=r"last intact copy.*OR lacks"):
+            await cluster.replicas["VA"].remove_members("VA", "IR")
+        await cluster.stop("CA")
+        await replace_disk(cluster, "OR")
+        await cluster.replicas["VA"].remove_members("VA", "IR")
+        assert await readable(cluster.replicas["OR"]) == list(range(12))
+
+
+@pytest.mark.parametrize(("key", "expected"), [(None, without(1, 3)), (b"k", [0, None])])
+async def test_the_reader_that_finds_the_damage_is_led_past_it(autojump_clock, cluster_text, key, expected):
+    async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
+        await append(ca := cluster.replicas["CA"], range(3))
+        await ca.remove_members("IR")
+        await damage(cluster, "CA", 1, is_found=False)
+        assert await readable(ca, key) == expected
+
+
+@pytest.mark.slow
+async def test_a_backup_chooses_a_sound_embedded_replica(configure):
+    config = configure(2)
+    async with (
+        opened(config, "CA", "old", PlainLog, admin=True) as ca,
+        opened(config, "VA", "old", PlainLog, admin=True) as va,
+    ):
+        await append(ca, [0])
+        ca.dispatcher.driver.post(Damaged(b"d", is_incurable=True))
+        await until(lambda: ca.status()["damage"] and not va.status()["not_ready_reason"])
+        assert await _best_source(config) == "VA"
 
 
 @pytest.mark.parametrize(("protocol", "away"), [("epaxos", 2), ("raft", 2), ("epaxos", 3)])
