@@ -132,7 +132,8 @@ async def test_damaged_voters_can_remove_only_a_stopped_one(autojump_clock, clus
         await ca.remove_members("IR")
 
 
-async def test_a_learner_with_the_short_log_of_a_damaged_source_displaces_no_whole_one(autojump_clock, cluster_text):
+@pytest.mark.slow
+async def test_a_learner_that_reaches_only_a_damaged_voter_waits_for_the_others(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=ALL), lambda: PlainLog) as cluster:
         await append(cluster.replicas["CA"], range(12))
         await damage(cluster, "CA", 3)
@@ -141,6 +142,16 @@ async def test_a_learner_with_the_short_log_of_a_damaged_source_displaces_no_who
         await trio.sleep(20)
         await cluster.start("VA", "IR")
         await trio.sleep(5)
+        await cluster.replicas["VA"].add_members("OR")
+        await until(lambda: "OR" in cluster.replicas)
+        assert await readable(cluster.replicas["OR"]) == list(range(12))
+
+
+async def test_a_learner_with_a_short_log_displaces_no_whole_one(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=ALL), lambda: PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(12))
+        await damage(cluster, "CA", 3)
+        join(cluster, "OR", source="CA")
         with pytest.raises(epaxos.Rejected, match=r"OR lacks entries that (VA|IR) has"):
             await cluster.replicas["VA"].add_members("OR")
         await cluster.replicas["VA"].remove_members("CA")
