@@ -9,7 +9,7 @@ import trio
 import epaxos
 from epaxos.cli.backup import _best_source, _verdict
 from epaxos.engine.snapshot.store import reset_records
-from epaxos.engine.submission import Damaged
+from epaxos.engine.submission import Damaged, Scrubbed
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
 from epaxos.storage.damage import is_corrupt, scan_keys
@@ -124,8 +124,8 @@ async def test_the_alarm_outlasts_a_restart_and_the_last_intact_voter_stays(auto
 async def test_damaged_voters_can_remove_only_a_stopped_one(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
         await append(ca := cluster.replicas["CA"], range(3))
-        for number, name in enumerate(cluster.config.names):
-            await damage(cluster, name, number)
+        await damage(cluster, "CA", 1)
+        cluster.replicas["VA"].dispatcher.driver.post(Scrubbed(is_whole=False, has_bad_page=True))
         with pytest.raises(epaxos.Rejected, match="IR may have the last intact copy"):
             await ca.remove_members("IR")
         await cluster.stop("IR")
