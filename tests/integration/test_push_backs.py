@@ -6,6 +6,10 @@ import pytest
 import trio
 
 from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.intake import CLIENTS_WAIT_PERCENT
+from epaxos.engine.submission import Backlog
+from epaxos.membership.changes import Job
+from epaxos.membership.plan import Plan
 from epaxos.net.endpoint import DRAIN_S
 from tests.support.gateway import Site, ask, receive_rest, settled, words
 from tests.support.silence import world
@@ -66,6 +70,42 @@ async def test_a_push_back_passes_the_memory_limit(autojump_clock, world, size):
     await trio.sleep(3)
     assert await ask(world.call("CA"), "llen jobs") == ONE
     assert (await ask(world.call("IR"), "rpush jobs new")).startswith(b"-OOM")
+
+
+async def test_a_push_back_uses_the_reserve_of_the_disk(autojump_clock, world):
+    await (await popping(world)).aclose()
+    world.cluster.disks["IR"].free_bytes = 10_000_000
+    await trio.sleep(3)
+    assert await ask(world.call("CA"), "llen jobs") == ONE
+    assert b"disk" in await ask(world.call("IR"), "brpop jobs 0")  # so push-backs cannot use the reserve up
+
+
+@pytest.mark.parametrize("timeout_s", [10, 600])  # as that of `members replace`
+async def test_a_removal_waits_for_a_slow_push_back(autojump_clock, world, nursery, timeout_s):
+    driver = world.cluster.replicas["IR"].dispatcher.driver
+
+    async def drain():
+        with driver.membership.serving():
+            await driver.membership.wait(takes_clients=False)
+            await world.gateways["IR"].drain()
+
+    async def be_busy():
+        driver.post(Backlog(CLIENTS_WAIT_PERCENT))
+        await trio.sleep(15)
+        driver.post(Backlog(0))
+
+    await (await popping(world)).aclose()
+    nursery.start_soon(drain)
+    nursery.start_soon(be_busy)
+    await world.cluster.replicas["CA"].changes.carry_out(Job(Plan(remove=("IR",)), timeout_s))
+    assert await ask(world.call("CA"), "llen jobs") == ONE
+
+
+async def test_an_idle_worker_does_not_delay_a_stop(autojump_clock, nursery):
+    site = Site(nursery)
+    await site.client("brpop jobs 0")
+    with trio.fail_after(0.1):
+        await stop(site.gateway)
 
 
 @pytest.mark.parametrize("slow_s", [6, 14])  # before and after the deadline of the pop
