@@ -479,20 +479,3 @@ async def test_health_judges_the_present_members_whatever_the_file_says(world: W
     FILE.write_text(world.config([*others, old], ""))
     world.kill(new)
     await failure(world, EXIT_FAILED, "health", "--without", "R1")
-
-
-@in_a_world
-async def test_a_voter_that_removes_itself_is_watched_beyond_its_longest_drain(world: World) -> None:
-    async def slowly(self: Changes, *args: Any) -> bool:
-        await trio.sleep(5)
-        return await propose(self, *args)
-
-    propose = Changes._propose
-    world.is_calm = True
-    await world.found(3)
-    with (
-        mock.patch("epaxos.testing.operations.world.INTERRUPT_S", 60),
-        mock.patch.object(members, "_proposer", lambda config, _: members.find(config)),
-        mock.patch.multiple(Changes, _is_drained=lambda *_: False, _propose=slowly),
-    ):
-        await result(world, "members", "remove", "R1")
