@@ -39,7 +39,7 @@ class ProtocolSpec(NamedTuple):
     commit_quorum: Callable[[int], int] = lambda n: quorums(n).majority
     """Maps a cluster size to the replicas that a commit without conflicts waits for, coordinator or leader included."""
     codes: Collection[int] = ()
-    """The codes reserved for its messages. 36 to 39 are those of `protocols/leader`; the engine's begin at 192."""
+    """The codes reserved for its messages. 36 to 40 are those of `protocols/leader`; the engine's begin at 192."""
     prefixes: Mapping[bytes, str] = {}
     """Maps the first letter of its record keys to their contents. `storage.prefixes` has the letters that are taken."""
     seeds: Mapping[int, int] = {}
@@ -125,7 +125,7 @@ RAFT: Final = ProtocolSpec(
     latency="through the leader",
     invariants=(f"{_INVARIANTS}.leader", f"{_INVARIANTS}.raft"),
 )
-_OF_LEADERS: Final = range(36, 40)
+_OF_LEADERS: Final = range(36, 41)
 PAXOS: Final = RAFT._replace(
     name="paxos",
     protocol_class="epaxos.protocols.paxos.protocol:Paxos",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from epaxos.command import Batch
 from epaxos.messages import (
+    DATA,
     NUMBER,
     PAYLOAD,
     SLOT,
@@ -43,3 +44,10 @@ class TimeoutNow(Message):
     """Leader to the follower that is to lead: begin an election at once."""
 
     term: int = wire(TERM)
+
+
+@message(40, since=10)
+class Padding(Message):
+    """Follower to followers: bytes that they ignore. The pings behind them show how wide the links are."""
+
+    data: bytes = wire(DATA)

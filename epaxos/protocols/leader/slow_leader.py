@@ -1,0 +1,163 @@
+"""Followers replace a leader whose links are slow or full, if they have prompt links to each other.
+
+Such a leader is still heard, so no election timeout ends. Nor can it hand over: it does not know the links between its
+followers, and its request would wait in the same queues. So a follower *shuns* it: for a few election timeouts it
+holds back all events of that link, and campaigns as if the link had broken. That is safe, since a network may delay
+any message. A follower that shuns alone wins no election, and then takes the held events, so none is sent twice.
+
+An idle link looks prompt, but may be as narrow as the leader's. An election would then only send a burst once more. So
+each attempt begins with a *probe*: the follower sends padding to the others, and goes on only if its pings stay prompt.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.command import Batch
+from epaxos.ids import ReplicaId
+from epaxos.protocols.interface import NEVER, NOTHING, PING_US, Event, Heard, PeerDown, PeerUp, Receive, Rtt, SetTimer
+from epaxos.protocols.leader.election import Election
+from epaxos.protocols.leader.forward import Forwarding
+from epaxos.protocols.leader.member import FASTER, SLOW_US, Member
+from epaxos.protocols.leader.messages import Padding
+
+SHUN: Final = "shun"
+PATIENCE_US: Final = 17_000_000
+"""The time for which a follower bears a slow leader. Small: a short burst costs an election, after which its rest is
+sent again. Large: clients wait longer."""
+DOUBLINGS_MAX: Final = 3
+"""Each attempt doubles the patience, this often at most."""
+MEMORY_US: Final = 600_000_000
+"""The time for which an attempt counts, and for which the leader that it has replaced is not preferred."""
+PROBE_US: Final = 3_000_000
+"""The length of a probe. No ping may take half of it."""
+PADDED_US: Final = 4_000_000
+"""A probe has the bytes that the slow leader sends in this time. So links pass that are about twice as wide."""
+PADDING: Final = Padding(data=bytes(1 << 13))
+"""It is below `outbox.LARGE_BYTES`, or the link would drop all copies but one."""
+SHUN_TIMEOUTS: Final = 4
+"""The time for which a leader is shunned, in election timeouts. It allows for a split vote."""
+
+
+class SlowLeader:
+    """Measures a follower's link to its leader, and shuns that leader if the link stays slow."""
+
+    def __init__(self, state: Member, elect: Election, forward: Forwarding) -> None:
+        self.state = state
+        self.elect = elect
+        self.forward = forward
+        self.held: list[Event] = []
+        """The events of the shunned leader, or none if it is not shunned. Its send window bounds their entries."""
+        self.sending_us = -NEVER
+        """The monotonic time at which the leader's link was last seen to be full."""
+        self._leader: ReplicaId | None = None
+        """The last known leader. A full link may break now and then, so its count outlasts its term."""
+        self._slow_us = 0
+        """The time for which that leader was slow, less the time for which it was not."""
+        self._sampled_us = 0
+        self._prompt_us = 0
+        """The monotonic time at which that count was last 0."""
+        self._received_bytes = self._largest_bytes = 0
+        """The size of the batches that the leader has sent since, and that of the largest."""
+        self._is_probing = False
+        self._awaited = 0, 0
+        """An index whose commit is being timed, and the monotonic time at which the log ended there."""
+        self._attempts = 0
+        self._attempted_us = 0
+        self._was_linked = False
+
+    def sample(self) -> None:
+        """Judge the leader. Each pong calls this: without pongs there is no quorum that could replace it."""
+        state, now_us = self.state, self.state.now.mono_us
+        passed_us, self._sampled_us = min(now_us - self._sampled_us, 2 * PING_US), now_us
+        if self.held:
+            return
+        if state.leader not in (None, self._leader):
+            self._leader, self._slow_us = state.leader, 0
+        if not state.commit < self._awaited[0] <= state.log.last:
+            self._awaited = state.log.last, now_us
+        if now_us > self._attempted_us + MEMORY_US:
+            self._attempts = 0
+        if not self._slow_us:
+            self._prompt_us, self._is_probing = now_us - passed_us, False
+            self._received_bytes = self._largest_bytes = 0
+        self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
+        if not self._is_probing:
+            if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
+                self._probe()
+        elif not state.is_outpaced(self._leader, FASTER * PROBE_US // 2):
+            self._slow_us = 0
+        elif now_us >= self._attempted_us + PROBE_US and self._is_slow():
+            self._shun()
+
+    def _probe(self) -> None:
+        state = self.state
+        self._is_probing, self._attempted_us = True, state.now.mono_us
+        self._attempts += 1
+        size_bytes = self._received_bytes * PADDED_US // (state.now.mono_us - self._prompt_us)
+        # A long batch counts only once it has arrived, so that rate can be far too low.
+        sizes = [self._largest_bytes, *(len(own.batch.data) for own in self.forward.open.values())]
+        size_bytes = max(size_bytes, max(sizes) // 2)
+        peers = tuple(peer for peer in state.others if peer != self._leader)
+        for _ in range(min(size_bytes, state.limits.follower_bytes // 2) // len(PADDING.data)):
+            state.send(peers, PADDING, NOTHING)
+
+    def _is_slow(self) -> bool:
+        """True if the leader's link delays this replica far more than the links to an election quorum would.
+
+        Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong, so there the
+        wait for a commit counts, apart from what the disks explain.
+        """
+        state, now_us, leader = self.state, self.state.now.mono_us, self._leader
+        if leader is None or leader not in state.pong_us:
+            return False
+        wait_us = state.ping_us(leader)
+        if now_us < self.sending_us + SLOW_US:
+            sent_us = [own.first_us for own in self.forward.open.values() if own.sent_us is not None]
+            wait_us = max(wait_us, now_us - min([self._awaited[1], *sent_us]) - state.disk.peer_us(now_us))
+        return state.is_outpaced(leader, wait_us)
+
+    def on_message(self, event: Receive) -> None:
+        """Count a slow leader's bytes, or join the attempt of another follower. Followers talk only in elections."""
+        if not self._slow_us:
+            return
+        if event.peer == self._leader:
+            if isinstance(batch := getattr(event.message, "payload", None), Batch):
+                self._received_bytes += len(batch.data)
+                self._largest_bytes = max(self._largest_bytes, len(batch.data))
+        elif self._slow_us >= PATIENCE_US // 2:
+            self._shun()
+
+    def _shun(self) -> None:
+        state, leader = self.state, self._leader
+        if leader is None or state.leader not in (None, leader):
+            return
+        self._slow_us = 0
+        self._was_linked = leader not in state.unlinked
+        # Timeouts follow the longest round trip. The slow one must not count until the election is over.
+        self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
+        state.forget_rtt(leader)
+        self.elect.peer_down(leader)
+        state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + SHUN_TIMEOUTS * state.election_us()))
+
+    def holds(self, event: Event) -> bool:
+        """While `held` has any: hold back an event of the shunned leader, and return whether it is one."""
+        if isinstance(event, Receive | Heard | Rtt | PeerUp | PeerDown) and event.peer == self._leader:
+            self.held.append(event)
+            return True
+        return False
+
+    def release(self) -> list[Event]:
+        """End the attempt, and return the events that were held back."""
+        state, leader = self.state, self._leader
+        assert leader is not None
+        if leader == state.preferred and state.leader not in (None, leader):
+            state.prefer_from_us = state.now.mono_us + MEMORY_US
+        if self._was_linked:
+            self.elect.peer_up(leader)
+        held, self.held = self.held, []
+        return held
+
+    def digest(self) -> tuple[object, ...]:
+        """Return the state for digests."""
+        return (self._leader, self._slow_us, self._attempts, self._is_probing, len(self.held))

@@ -1,0 +1,83 @@
+"""A well-connected majority replaces a leader whose links are slow or narrow. Whole replicas, in virtual time."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+import trio
+
+from tests.support.bursts import MBIT, Burst, measure, regions, succeeds
+
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
+
+
+async def degrade(cluster, fault, site):
+    """Narrow the links "into" or "from" a site, or delay those "around" it or "all". A sudden delay breaks them."""
+    for delay_ms in (300, 1_000, 1_800, 2_800):
+        for pair in itertools.permutations(cluster.replicas, 2):
+            wire = cluster.network.wire(*pair)
+            if (fault, site) in zip(("from", "into"), pair, strict=True):
+                wire.bytes_per_s, wire.window_bytes = MBIT // 4, 1 << 17
+            elif fault == "all" or (fault == "around" and site in pair):
+                wire.delay_us = delay_ms * 1_000
+        await trio.sleep(2)
+
+
+async def load(cluster, names, seconds, size_bytes=40_000):
+    """Write twice a second at each of these sites. Return the second in which each failed write began."""
+    failed = []
+
+    async def write(name, at):
+        key = f"{name}{at}".encode()
+        if not await succeeds(cluster.replicas[name].propose(key.ljust(size_bytes), writes=[key])):
+            failed.append(at / 2)
+
+    async with trio.open_nursery() as nursery:
+        for at in range(2 * seconds):
+            for name in names:
+                nursery.start_soon(write, name, at)
+            await trio.sleep(0.5)
+    return failed
+
+
+def detail(cluster, name):
+    return cluster.replicas[name].status()["detail"]
+
+
+CASES = [*itertools.product(("raft", "paxos", "vr", "zab"), ("into", "from", "around"), [3]), ("raft", "into", 5)]
+
+
+@pytest.mark.parametrize(("protocol", "fault", "sites"), CASES)
+async def test_majority_replaces_a_slow_preferred_leader_for_good(autojump_clock, protocol, fault, sites):
+    async with regions(protocol, sites, preferred="A") as (cluster, (leader, *others)):
+        assert leader == "A"
+        await degrade(cluster, fault, leader)
+        assert max(await load(cluster, others, 45), default=0) < 30
+        await trio.sleep(5)
+        assert detail(cluster, "B")["leader"] not in (0, None)
+
+
+@pytest.mark.parametrize(("protocol", "fault"), [("raft", "all"), ("paxos", "into"), ("vr", "from"), ("zab", "into")])
+async def test_leader_stays_if_all_links_are_slow_or_those_of_a_follower(autojump_clock, protocol, fault):
+    async with regions(protocol) as (cluster, names):
+        await degrade(cluster, fault, names[-1])
+        terms = [detail(cluster, name)["term"] for name in names]
+        await load(cluster, names, 35)
+        assert [detail(cluster, name)["term"] for name in names] == terms
+
+
+async def test_burst_costs_no_election_if_all_links_are_as_narrow(autojump_clock):
+    assert (await measure(Burst(protocol="raft", narrow="leader"))).again < 1.1
+
+
+async def test_replica_is_not_ready_while_all_its_writes_complete_too_late(autojump_clock):
+    async with regions("raft") as (cluster, names), trio.open_nursery() as nursery:
+        await degrade(cluster, "all", None)
+        nursery.start_soon(load, cluster, names[1:], 25, 10)
+        await trio.sleep(24)
+        assert "its own commands" in cluster.replicas[names[1]].status()["not_ready_reason"]
+        for wire in cluster.network.wires():
+            wire.delay_us = 40_000
+        await trio.sleep(10)
+        assert cluster.replicas[names[1]].status()["ready"]
