@@ -164,6 +164,39 @@ async def test_a_learner_with_a_short_log_displaces_no_whole_one(autojump_clock,
         assert await readable(cluster.replicas["OR"]) == list(range(12))
 
 
+@pytest.mark.slow
+async def test_a_damaged_sole_voter_leaves_as_the_refusal_says(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1), log_bytes=ALL), lambda: PlainLog) as cluster:
+        await append(ca := cluster.replicas["CA"], range(12))
+        await damage(cluster, "CA", 3)
+        join(cluster, "OR")
+        join(cluster, "JP")
+        await ca.add_members("OR", "JP")
+        with pytest.raises(epaxos.Rejected, match=r"add voters until .* stop CA, and repeat"):
+            await ca.remove_members("CA")
+        await cluster.stop("CA")
+        await cluster.replicas["OR"].remove_members("CA")
+
+
+@pytest.mark.slow
+async def test_a_voter_that_lags_for_good_is_neither_a_source_nor_a_copy(autojump_clock, cluster_text):
+    async with running(small(cluster_text(4), log_bytes=ALL), lambda: PlainLog) as cluster:
+        await append(ca := cluster.replicas["CA"], range(2))
+        await cluster.stop("IR")
+        await append(ca, range(2, 12))
+        for name in ("CA", "VA", "OR"):
+            await damage(cluster, name, 5)
+        cluster.launch("IR")
+        await trio.sleep(10)
+        with pytest.raises(epaxos.Rejected, match=r"last intact copy.*IR is catching up"):
+            await ca.remove_members("VA")
+        join(cluster, "JP")
+        with pytest.raises(epaxos.Rejected, match="If IR lags for good, stop it"):
+            await ca.add_members("JP")
+        await cluster.stop("IR")
+        await ca.add_members("JP")
+
+
 @pytest.mark.parametrize(("key", "expected"), [(None, without(1, 3)), (b"k", [0, None])])
 async def test_the_reader_that_finds_the_damage_is_led_past_it(autojump_clock, cluster_text, key, expected):
     async with running(small(cluster_text(3), log_bytes=ALL), PlainLog) as cluster:
