@@ -52,7 +52,8 @@ class OwnCommands:
         outstanding = self._engine.outstanding()
         self.undecided_s = self._count(self.undecided_s, outstanding.undecided > 0)
         self.unanswered_s = self._count(self.unanswered_s, outstanding.unanswered > 0)
-        if self.stall_s and not any(outstanding):
+        needs_write = self.undecided_s > self._timeout_s and not outstanding.undecided and not outstanding.queued
+        if needs_write or (self.stall_s and not any(outstanding)):  # reads cannot end a stall of writes
             probe = pack_open(self._secret, self._engine.new_session(), fifo=False)
             self._submit(Submit(self, 0, probe, 1, now_us() + round(self._timeout_s * 1_000_000)))
 
