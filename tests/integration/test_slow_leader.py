@@ -7,7 +7,7 @@ import itertools
 import pytest
 import trio
 
-from tests.support.bursts import MBIT, Burst, measure, regions, succeeds
+from tests.support.bursts import MBIT, Burst, Counts, measure, regions, succeeds
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
@@ -81,3 +81,41 @@ async def test_replica_is_not_ready_while_all_its_writes_complete_too_late(autoj
             wire.delay_us = 40_000
         await trio.sleep(10)
         assert cluster.replicas[names[1]].status()["ready"]
+
+
+async def test_replica_that_only_gets_reads_is_ready_again_after_a_late_write(autojump_clock, monkeypatch):
+    monkeypatch.setattr(Counts, "apply", lambda *_: b"")  # a read must change nothing
+    async with regions("raft") as (cluster, names), trio.open_nursery() as nursery:
+        replica = cluster.replicas[names[1]]
+
+        async def read():
+            while True:
+                nursery.start_soon(succeeds, replica.read(b"", reads=[b"other"]))
+                await trio.sleep(0.1)
+
+        await degrade(cluster, "all", None)
+        nursery.start_soon(read)
+        await load(cluster, names[1:2], 1, 10)
+        await trio.sleep(20)  # the checkpoint that follows the write is late too
+        assert not replica.status()["ready"]
+        for wire in cluster.network.wires():
+            wire.delay_us = 100_000
+        await trio.sleep(15)
+        assert replica.status()["ready"]
+        nursery.cancel_scope.cancel()
+
+
+async def test_burst_costs_no_election_before_the_upgrade_is_finished(autojump_clock, monkeypatch):
+    monkeypatch.setattr("epaxos.shell.driver.SCHEMA_VERSION", 9)
+    monkeypatch.setattr("epaxos.testing.virtual.disk.SCHEMA_VERSION", 9)
+    assert (await measure(Burst(protocol="raft", narrow="leader"))).again < 1.1
+
+
+async def test_follower_that_shuns_alone_soon_returns_although_another_link_was_slow(autojump_clock):
+    async with regions("raft", 5) as (cluster, (leader, follower, far, *_)):
+        wires = [*cluster.network.wires(follower, leader), *cluster.network.wires(follower, far)]
+        for delay_ms, seconds in (300, 2), (1_000, 2), (1_800, 2), (2_800, 22), (40, 15):
+            for wire in wires:
+                wire.delay_us = delay_ms * 1_000
+            await trio.sleep(seconds)
+        assert not await load(cluster, [follower], 1, 10)

@@ -47,7 +47,7 @@ class SlowLeader:
         self.elect = elect
         self.forward = forward
         self.held: list[Event] = []
-        """The events of the shunned leader, or none if it is not shunned. Its send window bounds their entries."""
+        """The events of the shunned leader, or none if it is not shunned. They span `PATIENCE_US` at most."""
         self.sending_us = -NEVER
         """The monotonic time at which the leader's link was last seen to be full."""
         self._leader: ReplicaId | None = None
@@ -70,7 +70,7 @@ class SlowLeader:
         """Judge the leader. Each pong calls this: without pongs there is no quorum that could replace it."""
         state, now_us = self.state, self.state.now.mono_us
         passed_us, self._sampled_us = min(now_us - self._sampled_us, 2 * PING_US), now_us
-        if self.held:
+        if self.held or state.now.version < Padding.since:  # without padding, every probe would pass
             return
         if state.leader not in (None, self._leader):
             self._leader, self._slow_us = state.leader, 0
@@ -138,7 +138,9 @@ class SlowLeader:
         self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
         state.forget_rtt(leader)
         self.elect.peer_down(leader)
-        state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + SHUN_TIMEOUTS * state.election_us()))
+        # A second slow link would stretch the attempt to minutes. If it fails, this replica serves nobody meanwhile.
+        shun_us = min(SHUN_TIMEOUTS * state.election_us(), PATIENCE_US)
+        state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + shun_us))
 
     def holds(self, event: Event) -> bool:
         """While `held` has any: hold back an event of the shunned leader, and return whether it is one."""
