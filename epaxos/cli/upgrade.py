@@ -37,7 +37,10 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
     if running := [each["name"] for each in up + refusing if each["name"] in without]:
         raise ConfigError(f"--without is for members that are down: upgrade or stop {' '.join(running)}")
     asked = max(up or statuses, key=newest_version)
-    name = asked["name"]
+    name, newest = asked["name"], newest_version(asked)
+    # Read replicas have no say in the version, and their sources would refuse them afterwards.
+    if old := [each["name"] for each in up if each.get("read_replica") and newest_version(each) < newest]:
+        raise ResponseError(f"upgrade or stop these read replicas first: {' '.join(old)}")
     unlisted = None if name in config.names else Address.parse(dict(asked["voters"])[name])
     async with Client(config.only(name, unlisted), retry_ms=0) as client:
         try:
@@ -46,7 +49,6 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
             if not without and len(up) < len(statuses):
                 console.warn(IF_LOST)
             raise
-    newest = newest_version(asked)
     if newest < NEWEST_VERSION:
         console.warn(
             f"this release knows cluster version {NEWEST_VERSION}, but no replica runs it: restart them with it"
