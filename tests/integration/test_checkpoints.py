@@ -107,3 +107,18 @@ async def test_status_suggests_undoing_the_reset_if_all_replicas_were_reset(
         await trio.sleep(10)
         assert "reset-state --undo" in cluster.replicas["CA"].status()["not_ready_reason"]
         assert "reset-state --undo" in str(cluster.events("CA", "fetch_stalled"))
+        with pytest.raises(epaxos.Rejected, match="no valid state"):
+            await cluster.replicas["CA"].barrier()
+
+
+@pytest.mark.parametrize("call", ["snapshot", "barrier", "session"])
+async def test_first_call_of_a_program_awaits_the_fetch_after_a_reset(cluster_text, autojump_clock, call):
+    async with running(small(cluster_text(3))) as cluster:
+        await write(cluster, "CA", 0, 50)
+        await cluster.stop("IR")
+        disk = cluster.disks["IR"]
+        with disk.open(disk._owner, map_bytes=1 << 30) as mounted:
+            mounted.store.write(reset_records(mounted.store))
+        async with epaxos.open_replica(cluster.config, "IR", History, data=disk, network=cluster.network.at(2)) as new:
+            await (new.session().__aenter__() if call == "session" else getattr(new, call)())
+            assert await new.propose(b"last", writes=[b"k"]) == b"51"
