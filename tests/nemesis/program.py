@@ -79,11 +79,15 @@ class Program:
             with suppress(StopIteration):
                 answer().send(None)
 
+        if epaxos.__version__ == "0.9.0":  # it sleeps through a signal that another thread receives
+            signal.signal(signal.SIGALRM, lambda *_: None)
+            signal.setitimer(signal.ITIMER_REAL, 1, 1)
         with suppress(KeyboardInterrupt):
             signal.signal(signal.SIGTERM, signal.default_int_handler)
             with self._opening as replica:
                 self._serve(replica, None, lambda call: threading.Thread(target=run, args=[call], daemon=False).start())
                 replica.serve_forever()
+        signal.setitimer(signal.ITIMER_REAL, 0)
 
     def _serve(self, replica, timeout, spawn):
         self._service, self._spawn = self._service_type(replica, timeout), spawn

@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import itertools
 import random
+import signal
 import sys
 import threading
 import weakref
@@ -417,3 +418,19 @@ def test_calls_begin_in_the_order_in_which_they_were_made():
                 future.result(WITHIN_S)
             assert begun == list(range(size))
             begun.clear()
+
+
+def test_blocked_caller_handles_a_signal_that_another_thread_has_received():
+    handled = threading.Event()
+
+    async def take_signal():
+        await trio.sleep(0.05)  # the caller gives no sign that it is blocked
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR2)
+        return handled.wait(WITHIN_S)
+
+    before = signal.signal(signal.SIGUSR2, lambda *_: handled.set())
+    try:
+        with running() as bridge:
+            assert bridge.block(take_signal)
+    finally:
+        signal.signal(signal.SIGUSR2, before)
