@@ -52,6 +52,29 @@ async def test_a_load_goes_at_the_pace_of_the_links_alongside_other_clients(
         assert sites.gateways["CA"].pipelines.count == 0
 
 
+@pytest.mark.slow
+async def test_hot_keys_get_their_fixed_quorum_only_after_a_load_on_narrow_links(autojump_clock, cluster_text):
+    async def work(stream):
+        while True:
+            await ask(stream, "BRPOP q 1")
+            await trio.sleep(0.1)
+
+    async with sites_of(cluster_text) as sites, trio.open_nursery() as nursery:
+        for wire in sites.cluster.network.wires():
+            wire.bytes_per_s, wire.delay_us, wire.window_bytes = 250_000, 30_000, 1 << 22
+        await trio.sleep(3)
+        await ask(sites.call("VA"), "RPUSH q" + " 1" * 3_000)
+        for name in sites.gateways:
+            nursery.start_soon(work, sites.call(name))
+        sets = b"".join(request(b"SET", b"b%d" % number, bytes(10_000)) for number in range(500))
+        nursery.start_soon((loader := sites.call("CA")).send_all, sets)
+        assert await receive(loader, len(OK) * 500) == OK * 500
+        assert sites.cluster.replicas["CA"].status()["epoch"] == 0
+        await trio.sleep(15)
+        assert sites.cluster.replicas["CA"].status()["epoch"] == 1
+        nursery.cancel_scope.cancel()
+
+
 async def test_the_window_grows_on_long_and_fast_links(autojump_clock, cluster_text):
     async with sites_of(cluster_text) as sites:
         for wire in sites.cluster.network.wires():
