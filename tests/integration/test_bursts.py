@@ -65,7 +65,7 @@ async def check(burst):
 
 
 async def test_burst_crosses_links_once_delays_no_other_site_and_names_the_setting(autojump_clock):
-    figures = await check(Burst())
+    figures = await check(Burst(burst_s=48))  # a comparison becomes due meanwhile
     assert figures.sent < 1.1 and figures.wait_s < 1 and figures.warnings == 1
 
 
