@@ -39,7 +39,8 @@ async def finish(config: Config, without: Sequence[str], console: Console) -> No
     asked = max(up or statuses, key=newest_version)
     name, newest = asked["name"], newest_version(asked)
     # Read replicas have no say in the version, and their sources would refuse them afterwards.
-    if old := [each["name"] for each in up if each.get("read_replica") and newest_version(each) < newest]:
+    old = [each["name"] for each in up if each.get("read_replica") and newest_version(each) < newest]
+    if old and cluster_version(asked) < newest:
         raise ResponseError(f"upgrade or stop these read replicas first: {' '.join(old)}")
     unlisted = None if name in config.names else Address.parse(dict(asked["voters"])[name])
     async with Client(config.only(name, unlisted), retry_ms=0) as client:

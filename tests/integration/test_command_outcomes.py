@@ -288,6 +288,8 @@ async def test_an_upgrade_is_not_finished_past_a_member(world: World, monkeypatc
     for alive in "denied", "running":
         with reporting(R3={"error": "no status", alive: True}):
             assert "members that are down" in await failure(world, EXIT_USAGE, "finish-upgrade", "--without=R3")
+    with reporting(R3={"newest_version": NEWEST_VERSION - 1, "read_replica": True}):
+        assert "read replicas first: R3" in await failure(world, EXIT_FAILED, "finish-upgrade")
     assert "cannot be left out" in await failure(world, EXIT_FAILED, "finish-upgrade", "--without=R9")
     await world.stop(second, third)
     assert "no majority" in await failure(world, EXIT_FAILED, "finish-upgrade", "--without=R2", "--without=R3")
@@ -299,8 +301,6 @@ async def test_an_upgrade_is_not_finished_past_a_member(world: World, monkeypatc
     world.new_host().is_declared = True  # a read replica that is down
     FILE.write_text(world.config(world.hosts, ""))
     await trio.sleep(2)
-    with reporting(R3={"newest_version": NEWEST_VERSION - 1, "read_replica": True}):
-        assert "read replicas first: R3" in await failure(world, EXIT_FAILED, "finish-upgrade")
     with reporting(R1={"newest_version": NEWEST_VERSION - 1}):
         assert await result(world, "finish-upgrade") == {"cluster_version": NEWEST_VERSION}
     late = {"cluster_version": NEWEST_VERSION - 1}
