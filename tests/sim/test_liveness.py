@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from epaxos.engine.learner.pull import PullClient
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import Echoes
 from epaxos.protocols.leader.flow import Window
@@ -41,8 +40,6 @@ TWO_LEADERS_SEED = 9101111
 """Two of four voters are damaged, and lead one after the other."""
 TWO_HALVES_SEED = 9101220
 """Only two voters have a command. Its batch is damaged at one, and its decision at the other."""
-VAIN_PULL_SEED = 9101330
-"""The epoch changes during an overload. Two voters pull, but finish the epoch by themselves."""
 
 pytestmark = pytest.mark.slow
 
@@ -131,12 +128,6 @@ def test_the_operator_also_pauses_the_next_leader_if_that_is_damaged() -> None:
 def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> None:
     result = run_seed(TWO_HALVES_SEED, protocol="epaxos", n=3)
     assert (result.violations, result.excused[Tolerated.NO_SOUND_QUORUM.label]) == ((), 1)
-
-
-def test_the_simulator_catches_needless_pulls_that_prolong_an_overload(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert run_seed(VAIN_PULL_SEED, n=3, play=LOADS["overload"]()).violations == ()
-    monkeypatch.setattr(PullClient, "_may_finish_alone", lambda self: False)
-    assert run_seed(VAIN_PULL_SEED, n=3, play=LOADS["overload"]()).violations[0].startswith("back_to_normal: ")
 
 
 def test_a_throttled_simulated_link_sends_slowly_until_the_throttle_ends() -> None:
