@@ -172,7 +172,7 @@ def test_rollback_in_guessed_connection_stops_the_machine_only_once_commit_touch
             guard.commit(b"touch")
 
 
-@pytest.mark.parametrize("other", ["none", "unused", "target"])
+@pytest.mark.parametrize("other", ["none", "unused", "target", "nested target"])
 def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
     class Dumping(Careless):
         def commit(self, position):
@@ -184,11 +184,38 @@ def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
             with self.disk:
                 self.disk.execute("INSERT INTO t VALUES (?)", [self.dump])
 
-    with closing((Copying if other == "target" else Dumping)(":memory:")) as machine, closing(Store().db) as disk:
-        machine.disk = None if other == "none" else disk
+    class Nested(Dumping):
+        def commit(self, position):
+            with self.disk.db:
+                self.disk.db.execute("INSERT INTO t VALUES (?)", [self.db.serialize()])
+
+    kind, store = {"target": Copying, "nested target": Nested}.get(other, Dumping), Store()
+    with closing(kind(":memory:")) as machine, closing(store.db):
+        machine.disk = {"none": None, "nested target": store}.get(other, store.db)
         guard = Guard(machine, lambda *_: None)
         guard.start(b"")
         guard.apply(b"5", is_query=False)
         guard.commit(b"1")
         with pytest.raises(LostTransaction):
             guard.apply(b"again", is_query=False)
+
+
+def test_commit_before_the_first_write_leaves_a_guessed_connection_watched():
+    class Hidden(DurableStateMachine):
+        __init__, committed, close = Till.__init__, Till.committed, Till.close
+
+        def apply(self, command):
+            self.db.execute(command.decode())
+            return b""
+
+        def commit(self, position):
+            vars(self)["db"].commit()
+
+    with closing(Hidden(":memory:")) as machine:
+        guard = Guard(machine, lambda *_: None)
+        guard.start(b"")
+        guard.apply(b"SELECT 1", is_query=True)
+        guard.commit(b"1")
+        guard.apply(b"UPDATE till SET total = 1", is_query=False)
+        with pytest.raises(LostTransaction):
+            guard.apply(b"ROLLBACK", is_query=False)
