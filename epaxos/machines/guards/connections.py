@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from inspect import getattr_static
 from itertools import islice, pairwise
 from types import BuiltinMethodType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -136,6 +136,7 @@ def _names(code: CodeType) -> frozenset[str]:
     return frozenset(code.co_names).union(*(_names(each) for each in code.co_consts if type(each) is CodeType))
 
 
+@lru_cache(OBJECTS_MAX)  # one search can meet the same code a thousand times
 def _names_beside_self(code: CodeType) -> frozenset[str]:
     """Return the names that do not only follow `self`: `self.db` and `app.notify` do not mention `app.db`."""
     steps = pairwise(dis.get_instructions(code))
