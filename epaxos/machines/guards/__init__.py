@@ -12,5 +12,5 @@ def unwatched_notice(machine: object) -> str:
     """Return the text of `transaction_unguarded` for a machine of which no connection is watched."""
     return (
         f"{type(machine).__name__} has a database, but the replica watches no connection: a rollback or reconnect may "
-        "lose commands unnoticed. Make it an `epaxos.DatabaseMachine`, which works with any driver."
+        "lose commands unnoticed. Make it an `epaxos.DatabaseMachine`, which works with any driver"
     )
