@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from epaxos.engine.core import Engine
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Violation
@@ -23,16 +24,30 @@ async def watch_first_write(world: World, host: Host) -> AsyncIterator[None]:
     """Raise Violation if the block lasts for `WITHIN_S` in which the host is ready, and nothing disturbs it."""
 
     async def watch() -> None:
-        since_s, before = trio.current_time(), None
-        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S:
+        since_s, before, lease_s = trio.current_time(), None, 0.0
+        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S + lease_s:
             await trio.sleep(_STEP_S)
             drivers = {each: each.replica.driver for each in world.hosts if each.replica and each.is_running}
             found = {each: it.engine.epoch for each, it in drivers.items() if it and not it.readiness.why_not()}
             if world.troubles or host not in found or found != before:
                 since_s, before = trio.current_time(), found
+            elif (driver := drivers[host]) is not None:
+                lease_s = max(lease_s, _awaited_lease_s(driver.engine, {each.name for each in drivers}))
         raise Violation(f"a first write stalls although its replica is ready: at {host}")
 
     async with bare_nursery() as nursery:
         nursery.start_soon(watch)
         yield
         nursery.cancel_scope.cancel()
+
+
+def _awaited_lease_s(engine: Engine, running: set[str]) -> float:
+    """Return the length of a lease if writes wait while a leaseholder is down and not revoked yet, or else 0.
+
+    No replica can tell that holder from one that still reads, so writes pause at all of them.
+    """
+    leases = engine.local_reads.status()
+    if not leases or not leases["waiting_writes"]:
+        return 0
+    holders = {name for prefix in leases["prefixes"] for name in prefix["holders"]}
+    return leases["lease_ms"] / 1e3 if holders.difference(running, leases["revoked"]) else 0
