@@ -172,7 +172,7 @@ def test_rollback_in_guessed_connection_stops_the_machine_only_once_commit_touch
             guard.commit(b"touch")
 
 
-@pytest.mark.parametrize("other", ["none", "unused", "target", "nested target"])
+@pytest.mark.parametrize("other", ["none", "unused", "target", "audited", "nested"])
 def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
     class Dumping(Careless):
         def commit(self, position):
@@ -184,14 +184,21 @@ def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
             with self.disk:
                 self.disk.execute("INSERT INTO t VALUES (?)", [self.dump])
 
-    class Nested(Dumping):
-        def commit(self, position):
-            with self.disk.db:
-                self.disk.db.execute("INSERT INTO t VALUES (?)", [self.db.serialize()])
+    class Audited(Dumping):
+        def apply(self, command):
+            store.write()
+            return super().apply(command)
 
-    kind, store = {"target": Copying, "nested target": Nested}.get(other, Dumping), Store()
+        def commit(self, position):
+            super().commit(position)
+            store.flush()
+
+    class Nested(Copying):
+        db = property(lambda self: self.held[0], lambda self, db: setattr(self, "held", [db]))
+
+    kind, store = {"target": Copying, "audited": Audited, "nested": Nested}.get(other, Dumping), Store()
     with closing(kind(":memory:")) as machine, closing(store.db):
-        machine.disk = {"none": None, "nested target": store}.get(other, store.db)
+        machine.disk = None if other in ("none", "audited") else store.db
         guard = Guard(machine, lambda *_: None)
         guard.start(b"")
         guard.apply(b"5", is_query=False)
