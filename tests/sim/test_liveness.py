@@ -107,6 +107,7 @@ def test_the_simulator_allows_time_for_a_one_entry_window_but_catches_a_closed_w
 
 
 def test_the_simulator_catches_endless_resending(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("epaxos.testing.sim.world.EVENTS_MAX", 3_000)  # a new leader ends this resending in time
     assert run_seed(REORDERING_SEED, protocol="vr", n=3).violations == ()
     monkeypatch.setattr(History, "may_report_gap", lambda self: True)
     assert "never stops sending" in run_seed(REORDERING_SEED, protocol="vr", n=3).violations[0]
