@@ -55,7 +55,7 @@ def without(number, count):
     return [None if each == number else each for each in range(count)]
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", ["epaxos", pytest.param("raft", marks=pytest.mark.slow)])
 async def test_damage_at_every_site_keeps_all_other_entries_across_a_restart(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol, log_bytes=ALL), PlainLog) as cluster:
         await append(cluster.replicas["CA"], range(6))
@@ -219,7 +219,10 @@ async def test_a_backup_chooses_a_sound_embedded_replica(configure):
         assert await _best_source(config) == "VA"
 
 
-@pytest.mark.parametrize(("protocol", "away"), [("epaxos", 2), ("raft", 2), ("epaxos", 3)])
+@pytest.mark.parametrize(
+    ("protocol", "away"),
+    [("epaxos", 2), pytest.param("raft", 2, marks=pytest.mark.slow), pytest.param("epaxos", 3, marks=pytest.mark.slow)],
+)
 async def test_a_lagging_replica_keeps_the_last_copy_and_catches_up_from_damaged_peers(
     autojump_clock, cluster_text, protocol, away
 ):
