@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from epaxos.testing.mutants.base import Mutant
-from epaxos.testing.sim.faults import COMMITTED_VIEW, DAMAGE, FULL_DISK, MEMBERS, SMALL_LIMITS
+from epaxos.testing.sim.faults import COMMITTED_VIEW, DAMAGE, FULL_DISK, MEMBERS, OLD_DISK, SMALL_LIMITS
 
 ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
@@ -244,6 +244,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         name="trusting-an-old-copy",
         story="a replica goes on although a peer has seen its disk further than it is",
         edits=(("epaxos.peers.hello", "    if seen is None or disk_history.holds(seen, reached):", "    if True:"),),
+        needs=(OLD_DISK,),
         quick=True,
     ),
     Mutant(
