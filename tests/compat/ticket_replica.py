@@ -71,7 +71,7 @@ class StoredTickets(epaxos.DurableStateMachine):
         self.db.close()
 
 
-class MarkedTickets(object if IS_0_9_0 else epaxos.DatabaseMachine):
+class MarkedTickets(getattr(epaxos, "DatabaseMachine", object)):
     """What `StoredTickets` becomes with the upgrade, on the same database."""
 
     apply, save, load = StoredTickets.apply, StoredTickets.save, StoredTickets.load
