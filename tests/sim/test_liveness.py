@@ -36,6 +36,8 @@ PINNED_SEED = 197
 """It changes to EPaxos, and waits a minute for a pin."""
 SPARSE_SEED = 3421
 """Each of its seven sites writes less than the mean while the traffic is measured."""
+SLOW_PATH_SEED = 920981
+"""The votes of the slow path would keep the links of its seven sites full."""
 TWO_LEADERS_SEED = 9101111
 """Two of four voters are damaged, and lead one after the other."""
 TWO_HALVES_SEED = 9101220
@@ -144,6 +146,11 @@ def test_the_overload_workload_passes_with_a_burst_of_large_values() -> None:
 
 def test_the_overload_workload_passes_when_its_load_is_sparse_at_first() -> None:
     assert run_seed(SPARSE_SEED, n=7, play=LOADS["overload"]()).violations == ()
+
+
+def test_short_queues_do_not_keep_seven_sites_on_the_slow_path() -> None:
+    result = run_seed(SLOW_PATH_SEED, n=7, play=LOADS["overload"]())
+    assert result.violations == () and result.notes["fast_commit"] > result.notes["slow_commit"]
 
 
 @pytest.mark.slow
