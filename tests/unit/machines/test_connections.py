@@ -56,7 +56,7 @@ def local(store):
 def stops():
     """Return whether a rollback in the second database stops a machine, and whether its start has warned."""
 
-    def run(hold, in_commit, named=None, is_mentioned=False):
+    def run(hold, in_commit, named=None):
         class Machine(Till):
             def apply(self, command):
                 store.write()  # or a request of the program does, in another thread
@@ -83,7 +83,7 @@ def stops():
             guard.commit(b"2")
         except LostTransaction:
             return True, has_warned
-        assert len(store.db.execute("PRAGMA database_list").fetchall()) == 1 + is_mentioned, "the guard has touched it"
+        assert len(store.db.execute("PRAGMA database_list").fetchall()) == 1, "the guard has touched it"
         return False, has_warned
 
     with ExitStack() as stack:
@@ -142,37 +142,11 @@ def test_guarded_connections_settles_each_doubt(stops):
     assert stops(*hidden) == (False, True)
     assert stops(*hidden, lambda self: [self.db, self.held]) == (True, False)
     alike = lambda store: store, lambda self: (self.db, self.held.notify())
-    assert stops(*alike, is_mentioned=True) == (False, True)
+    assert stops(*alike) == (True, True)
     assert stops(*alike, lambda self: [self.db]) == (False, False)
 
 
-@pytest.mark.parametrize("writes_first", [False, True])
-def test_rollback_in_guessed_connection_stops_the_machine_only_once_commit_touches_it(writes_first):
-    class Elsewhere(DurableStateMachine):
-        __init__, committed, close = Till.__init__, Till.committed, Till.close
-
-        def apply(self, command):
-            self.db.execute(command.decode())
-            return b""
-
-        def commit(self, position):
-            if position == b"touch":
-                vars(self)["db"].execute("UPDATE till SET position = 1")
-
-    write = b"UPDATE till SET total = 1"
-    with closing(Elsewhere(":memory:")) as machine:
-        guard = Guard(machine, lambda *_: None)
-        guard.start(b"")
-        guard.apply(write if writes_first else b"SELECT 1", is_query=False)
-        guard.commit(b"first")
-        guard.apply(write, is_query=False)
-        guard.apply(b"ROLLBACK", is_query=False)
-        guard.commit(b"second")
-        with pytest.raises(LostTransaction, match="move its database aside"):
-            guard.commit(b"touch")
-
-
-@pytest.mark.parametrize("other", ["none", "unused", "target", "audited", "nested"])
+@pytest.mark.parametrize("other", ["none", "unused", "target", "audited", "nested", "nested and audited"])
 def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
     class Dumping(Careless):
         def commit(self, position):
@@ -196,9 +170,20 @@ def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
     class Nested(Copying):
         db = property(lambda self: self.held[0], lambda self, db: setattr(self, "held", [db]))
 
-    kind, store = {"target": Copying, "audited": Audited, "nested": Nested}.get(other, Dumping), Store()
+    class NestedAndAudited(Audited):
+        db = Nested.db
+
+    store = Store()
+    kind, disk = {
+        "none": (Dumping, None),
+        "unused": (Dumping, store.db),
+        "target": (Copying, store.db),
+        "audited": (Audited, None),
+        "nested": (Nested, store.db),
+        "nested and audited": (NestedAndAudited, None),
+    }[other]
     with closing(kind(":memory:")) as machine, closing(store.db):
-        machine.disk = None if other in ("none", "audited") else store.db
+        machine.disk = disk
         guard = Guard(machine, lambda *_: None)
         guard.start(b"")
         guard.apply(b"5", is_query=False)
@@ -207,7 +192,9 @@ def test_rollback_stops_a_machine_whose_commit_only_reads_its_connection(other):
             guard.apply(b"again", is_query=False)
 
 
-def test_commit_before_the_first_write_leaves_a_guessed_connection_watched():
+@pytest.mark.parametrize("writes_first", [False, True])
+@pytest.mark.parametrize("method", ["commit", "serialize"])
+def test_rollback_stops_a_machine_whose_commit_hides_its_connection(method, writes_first):
     class Hidden(DurableStateMachine):
         __init__, committed, close = Till.__init__, Till.committed, Till.close
 
@@ -216,12 +203,12 @@ def test_commit_before_the_first_write_leaves_a_guessed_connection_watched():
             return b""
 
         def commit(self, position):
-            vars(self)["db"].commit()
+            getattr(vars(self)["db"], method)()
 
     with closing(Hidden(":memory:")) as machine:
         guard = Guard(machine, lambda *_: None)
         guard.start(b"")
-        guard.apply(b"SELECT 1", is_query=True)
+        guard.apply(b"UPDATE till SET total = 2" if writes_first else b"SELECT 1", is_query=not writes_first)
         guard.commit(b"1")
         guard.apply(b"UPDATE till SET total = 1", is_query=False)
         with pytest.raises(LostTransaction):
