@@ -32,7 +32,8 @@ class DatabaseMachine(DurableStateMachine):
     def connect(self) -> Any:
         """Return a new connection with autocommit off: any object with `commit`, `rollback` and `close`.
 
-        In a new database, first create the tables and the position `b""`, and commit them.
+        In a new database, first create the tables and the position `b""`. Always end with a commit: the replica rolls
+        back next, which on PostgreSQL would also undo a `SET`.
         """
 
     @abc.abstractmethod
