@@ -284,6 +284,16 @@ async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojum
 
 
 @pytest.mark.trio
+async def test_switch_of_a_new_cluster_does_not_await_a_voter_that_has_just_left(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Second) as cluster:
+        await until(lambda: not any(each.status()["switch_awaits"] for each in cluster.replicas.values()))
+        await cluster.stop("IR", cancel=True)
+        assert cluster.replicas["CA"].version_in_force == 1
+        with trio.fail_after(LOOK_S):
+            assert await pay(cluster.replicas["CA"]) == 9
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(("n", "is_cut"), [(1, False), (3, False), (3, True)])
 async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster_text, n, is_cut):
     """The voter that restarts last hears of the read replica a second late, or only through the other voters."""
