@@ -28,6 +28,19 @@ def test_seeds_find_a_removed_rule(name, bug, complaint, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(9300412, id="a voter of a new cluster crashes before the switch"),
+        pytest.param(9300459, id="an outdated read replica goes back a format"),
+        pytest.param(9300688, id="a voter that never started is replaced"),
+    ],
+)
+@pytest.mark.slow
+def test_embedded_seed_with_a_rare_situation(seed):
+    assert not run_seed(run, seed, load="embedded").violation
+
+
+@pytest.mark.parametrize(
     "seed", [pytest.param(each, marks=pytest.mark.slow if each <= 5 else pytest.mark.long) for each in range(1, 61)]
 )
 def test_embedded_life_of_twenty_steps(seed, monkeypatch):

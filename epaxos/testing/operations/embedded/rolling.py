@@ -17,7 +17,8 @@ LARGE_BYTES: Final = 2_200_000
 
 async def _restart(life: Life, host: Host, release: Release) -> None:
     await life.stop(host)
-    host.release = release
+    # `Life.repair` would replace an outdated release by the newest one, and so undo the rollback of a format.
+    host.release = release._replace(machine_version=max(release.machine_version, life.permitted))
     await life.must_serve()
 
 
