@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -9,7 +10,9 @@ from typing import Final
 import trio
 
 from epaxos.engine.core import Engine
+from epaxos.protocols.epaxos.recovery.trigger import ASKS_IF_ALIVE
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.shell.driver import Driver
 from epaxos.testing.operations.hosts import Host
 from epaxos.testing.operations.ledger import Violation
 from epaxos.testing.operations.world import World
@@ -24,15 +27,16 @@ async def watch_first_write(world: World, host: Host) -> AsyncIterator[None]:
     """Raise Violation if the block lasts for `WITHIN_S` in which the host is ready, and nothing disturbs it."""
 
     async def watch() -> None:
-        since_s, before, lease_s = trio.current_time(), None, 0.0
-        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S + lease_s:
+        since_s, before, pause_s = trio.current_time(), None, 0.0
+        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S + pause_s:
             await trio.sleep(_STEP_S)
             drivers = {each: each.replica.driver for each in world.hosts if each.replica and each.is_running}
             found = {each: it.engine.epoch for each, it in drivers.items() if it and not it.readiness.why_not()}
             if world.troubles or host not in found or found != before:
                 since_s, before = trio.current_time(), found
             elif (driver := drivers[host]) is not None:
-                lease_s = max(lease_s, _awaited_lease_s(driver.engine, {each.name for each in drivers}))
+                running = {each.name for each in drivers}
+                pause_s = max(pause_s, _awaited_lease_s(driver.engine, running), _awaited_orphan_s(driver, running))
         raise Violation(f"a first write stalls although its replica is ready: at {host}")
 
     async with bare_nursery() as nursery:
@@ -51,3 +55,18 @@ def _awaited_lease_s(engine: Engine, running: set[str]) -> float:
         return 0
     holders = {name for prefix in leases["prefixes"] for name in prefix["holders"]}
     return leases["lease_ms"] / 1e3 if holders.difference(running, leases["revoked"]) else 0
+
+
+def _awaited_orphan_s(driver: Driver, running: set[str]) -> float:
+    """Return how long EPaxos asks for an undecided instance of a voter that was down before this start, or else 0.
+
+    The replica has seen no link break, so it cannot tell that voter from one that is about to connect and finish it.
+    """
+    status = driver.engine.protocol.status()
+    known, decided = status.get("known"), status.get("decided")
+    if not (isinstance(known, list) and isinstance(decided, list)):
+        return 0
+    voters = driver.membership.roster.voters(driver.engine.configuration)
+    owing = [voter for voter, highest, low in zip(voters, known, decided, strict=True) if low < highest]
+    is_awaited = any(voter.name not in running and voter.lost_s == -math.inf for voter in owing)
+    return ASKS_IF_ALIVE * driver.config.limits.retry_ms / 1e3 if is_awaited else 0
