@@ -127,9 +127,10 @@ def test_links_change_while_they_are_used(lab: Lab) -> None:
 
 
 class Arrival(NamedTuple):
-    """One packet at the other end of a link: which it was, and how long it took by the clock of the kernel."""
+    """One packet at the other end of a link: which it was, when it left, and how long it took by the kernel's clock."""
 
     number: int
+    sent_us: int
     took_us: int
 
 
@@ -159,7 +160,7 @@ def _arrived(there: socket.socket, within_s: float) -> list[Arrival]:
         packet, ancillary, _, _ = there.recvmsg(2_000, 64)
         number, sent_ns = struct.unpack_from("qq", packet)
         seconds, nanoseconds = struct.unpack("qq", ancillary[0][2])
-        found.append(Arrival(number, (seconds * 1_000_000_000 + nanoseconds - sent_ns) // 1_000))
+        found.append(Arrival(number, sent_ns // 1_000, (seconds * 1_000_000_000 + nanoseconds - sent_ns) // 1_000))
     return found
 
 
@@ -185,14 +186,17 @@ def test_some_packets_are_lost_and_some_overtake(lab: Lab) -> None:
 
 
 def test_a_slow_link_lets_through_what_it_can_and_is_fast_again_once_it_is_healed(lab: Lab) -> None:
-    """Thirty packets of 8 224 bits take 247 ms at 1 Mbit/s, and the last one is sent soon after the first."""
+    """Thirty packets of 8 224 bits take 247 ms at 1 Mbit/s. A busy host can only lengthen that time."""
+
+    def burst_us() -> int:
+        first, *others, last = sent(lab, "A", "B", 30, size=1_000)
+        assert len(others) == 28
+        return last.sent_us + last.took_us - first.sent_us
+
     lab.change("A>B", {"rate": "1mbit"})
-    slow = sent(lab, "A", "B", 30, size=1_000)
+    assert burst_us() > 220_000
     lab.heal()
-    fast = sent(lab, "A", "B", 30, size=1_000)
-    assert len(slow) == len(fast) == 30
-    slow_us, fast_us = (arrivals[-1].took_us - arrivals[0].took_us for arrivals in (slow, fast))
-    assert slow_us > 150_000 and fast_us < slow_us / 2
+    assert any(burst_us() < 110_000 for _ in range(5))
 
 
 def test_the_queue_of_a_link_holds_a_quarter_of_a_second_whatever_the_size_of_its_packets(lab: Lab) -> None:
