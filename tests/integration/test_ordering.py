@@ -22,7 +22,11 @@ from tests.support.gateway import USERS, Sites, open_sites, words
 
 pytestmark = pytest.mark.trio
 
-EVERY_PROTOCOL = pytest.mark.parametrize("sites", list(PROTOCOLS), indirect=True)
+PROTOCOL_CASES = [
+    each if each in ("epaxos", "raft") else pytest.param(each, marks=pytest.mark.slow) for each in PROTOCOLS
+]
+"""The frozen protocols run only in the release check."""
+EVERY_PROTOCOL = pytest.mark.parametrize("sites", PROTOCOL_CASES, indirect=True)
 APART_S = ROUND_US / 1e6 / 8
 """Commands this far apart are in flight together, and reach the replica in different turns."""
 
@@ -259,7 +263,7 @@ class Journal(epaxos.StateMachine):
         self.text = b"".join(chunks)
 
 
-@pytest.mark.parametrize("protocol", list(PROTOCOLS))
+@pytest.mark.parametrize("protocol", PROTOCOL_CASES)
 async def test_proposals_keep_the_order_of_a_key(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:

@@ -36,8 +36,6 @@ from epaxos.sqlite.rules import DEFINING, with_stable_default
 from tests.support.sql import command, read, results
 from tests.support.sql_grammar import calls, first_statements, grow
 
-pytestmark = pytest.mark.thorough
-
 CALLS = 70
 ROUTES = ("log", "restart", "snapshot", "founding")
 STRICTER = re.compile(r"cannot store \w+ value|a rowid of f_rowid is too near|has the word|inner tables|would take")
@@ -250,7 +248,9 @@ def by_four_routes(seed, folder):
         return world.counts
 
 
-@pytest.mark.parametrize("seeds", [range(first, first + 6) for first in range(0, 18, 6)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [range(6), *(pytest.param(range(first, first + 6), marks=pytest.mark.slow) for first in (6, 12))], ids=str
+)
 def test_every_route_gives_the_replies_and_rows_of_plain_sqlite(seeds, tmp_path_factory):
     counts = sum((by_four_routes(seed, tmp_path_factory.mktemp("routes")) for seed in seeds), Counter())
     assert counts["applied"] > 80 and counts["refused"] > 80 and counts["dropped"] > 10
