@@ -34,7 +34,8 @@ NEAR_US = 100
 """The one-way delay between near replicas."""
 SYNC_US = 300
 WALL_US = 1_800_000_000 * SECOND_US
-HOST = "127.0.0.1"
+HOST = "127.77.0.1"
+"""No other test uses this address. Twenty stray calls to a replica's port would add 4 % to the steps of a write."""
 HUNG_S = 120
 
 
