@@ -30,6 +30,7 @@ def test_seeds_find_a_removed_rule(name, bug, complaint, monkeypatch):
 @pytest.mark.parametrize(
     "seed",
     [
+        pytest.param(174, id="a replica starts while a voter with an undecided instance is down"),
         pytest.param(9300412, id="a voter of a new cluster crashes before the switch"),
         pytest.param(9300459, id="an outdated read replica goes back a format"),
         pytest.param(9300688, id="a voter that never started is replaced"),

@@ -33,7 +33,7 @@ async def watch_first_write(world: World, host: Host) -> AsyncIterator[None]:
             drivers = {each: each.replica.driver for each in world.hosts if each.replica and each.is_running}
             found = {each: it.engine.epoch for each, it in drivers.items() if it and not it.readiness.why_not()}
             if world.troubles or host not in found or found != before:
-                since_s, before = trio.current_time(), found
+                since_s, before, pause_s = trio.current_time(), found, 0.0
             elif (driver := drivers[host]) is not None:
                 running = {each.name for each in drivers}
                 pause_s = max(pause_s, _awaited_lease_s(driver.engine, running), _awaited_orphan_s(driver, running))
