@@ -186,10 +186,10 @@ def test_some_packets_are_lost_and_some_overtake(lab: Lab) -> None:
 
 
 def test_a_slow_link_lets_through_what_it_can_and_is_fast_again_once_it_is_healed(lab: Lab) -> None:
-    """Thirty packets of 8 224 bits take 247 ms at 1 Mbit/s. A busy host can only lengthen that time."""
+    """Thirty packets of 7 904 bits fit into the queue, and take 237 ms at 1 Mbit/s. A busy host only lengthens that."""
 
     def burst_us() -> int:
-        first, *others, last = sent(lab, "A", "B", 30, size=1_000)
+        first, *others, last = sent(lab, "A", "B", 30, size=960)
         assert len(others) == 28
         return last.sent_us + last.took_us - first.sent_us
 
