@@ -27,6 +27,7 @@ TABS: Final = {"Guide": "README.md", "Reference": "reference/README.md", "Intern
 MOVED: Final = {
     ROOT / "README.md": "index.md",
     ROOT / "CHANGELOG.md": "changelog.md",
+    ROOT / "OLDER-RELEASES.md": "older-releases.md",
     ROOT / "SECURITY.md": "security.md",
     DOCS / "README.md": "guide/index.md",
     DOCS / "internals.md": "internals/index.md",
@@ -44,7 +45,7 @@ _LISTED: Final = re.compile(r"(?m)^\| (?:\d+ \| )?\[(.+?)\]\((\S+?\.md)\)")
 
 def on_config(config: MkDocsConfig) -> None:
     """Read the navigation from the index pages, so that readers on GitHub and on the site see the same lists."""
-    home = ["index.md", {"Changelog": "changelog.md"}, {"Security": "security.md"}]
+    home = ["index.md", {"Changelog": "changelog.md"}, {"Older releases": "older-releases.md"}, {"Security": "security.md"}]
     config.nav = [{"Home": home}, *({tab: _navigation(DOCS / index)} for tab, index in TABS.items())]
 
 

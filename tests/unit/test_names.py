@@ -13,8 +13,8 @@ from tests.support.modules import MODULES
 pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("tests/*/*.md")]
-PAGES += ROOT.glob("epaxos/*/*.md")
+PAGES = [ROOT / "README.md", ROOT / "OLDER-RELEASES.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md")]
+PAGES += [*ROOT.glob("tests/*/*.md"), *ROOT.glob("epaxos/*/*.md")]
 OF_THE_READER = {"visits.py", "tickets.py", "counters.py", "relay.py", "service_1.py", "Job.due", "Order.note"}
 """Names in the programs of users, which examples make up."""
 
