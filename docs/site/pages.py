@@ -45,7 +45,12 @@ _LISTED: Final = re.compile(r"(?m)^\| (?:\d+ \| )?\[(.+?)\]\((\S+?\.md)\)")
 
 def on_config(config: MkDocsConfig) -> None:
     """Read the navigation from the index pages, so that readers on GitHub and on the site see the same lists."""
-    home = ["index.md", {"Changelog": "changelog.md"}, {"Older releases": "older-releases.md"}, {"Security": "security.md"}]
+    home = [
+        "index.md",
+        {"Changelog": "changelog.md"},
+        {"Older releases": "older-releases.md"},
+        {"Security": "security.md"},
+    ]
     config.nav = [{"Home": home}, *({tab: _navigation(DOCS / index)} for tab, index in TABS.items())]
 
 
