@@ -124,7 +124,8 @@ def recover(path: Path, env: lmdb.Environment) -> int:
             size_bytes += _RECORD_BYTES + len(key) + len(value or b"")
             if size_bytes >= GROUP_BYTES:
                 commit_all(env, group)
-                group, size_bytes = {}, 0
+                group = {}
+                size_bytes = 0
         group.update(tail)
     sealed = Position(0, newest).encode()
     if framed not in (None, frame(POSITION, sealed)):

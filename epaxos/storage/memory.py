@@ -161,10 +161,13 @@ class MemoryDisk(Store):
             self._tear(placed, number)
         restarted = MemoryDisk.__new__(MemoryDisk)
         restarted.__dict__.update(self.__dict__)
-        restarted._failure, restarted._closed = None, False
+        restarted._failure = None
+        restarted._closed = False
         restarted._recover()
         empty = MemoryDisk()
-        self._table, self._keys, self._log = empty._table, empty._keys, empty._log
+        self._table = empty._table
+        self._keys = empty._keys
+        self._log = empty._log
         self._unsynced.clear()
         self._closed = True
         return restarted
@@ -194,8 +197,12 @@ class MemoryDisk(Store):
         """Return an independent disk in the same state. The two share only their immutable values."""
         clone = MemoryDisk.__new__(MemoryDisk)
         clone.__dict__.update(self.__dict__)
-        clone._table, clone._keys, clone._log = self._table.copy(), self._keys.copy(), self._log.copy()
-        clone._queue, clone._unsynced, clone._stages = self._queue.copy(), self._unsynced.copy(), self._stages.copy()
+        clone._table = self._table.copy()
+        clone._keys = self._keys.copy()
+        clone._log = self._log.copy()
+        clone._queue = self._queue.copy()
+        clone._unsynced = self._unsynced.copy()
+        clone._stages = self._stages.copy()
         return clone
 
     def fail(self, why: str) -> None:

@@ -165,7 +165,8 @@ class Stages:
     def taken(self) -> None:
         """Record that the commit which `take` returned is durable, and free its space in the WAL."""
         assert self._taking_upto is not None
-        self._applied, self._taking_upto = self._taking_upto, None
+        self._applied = self._taking_upto
+        self._taking_upto = None
         self._taking = Memtable()
         self.log.free(self._applied)
 
@@ -183,7 +184,8 @@ class Stages:
         """Return an independent copy in the same state."""
         clone = copy.copy(self)
         clone.log = self.log.copy()
-        clone._held, clone._placed = self._held.copy(), self._placed.copy()
+        clone._held = self._held.copy()
+        clone._placed = self._placed.copy()
         clone._recent = Memtable(self._recent.records.copy())
         return clone
 
