@@ -28,13 +28,16 @@ class SaveTimes:
 
     def begin(self, write_seq: int, now_us: int) -> None:
         """Time the save with this sequence number."""
-        self.timed, self._began_us = write_seq, now_us
+        self.timed = write_seq
+        self._began_us = now_us
 
     def on_durable(self, write_seq: int, now_us: int) -> None:
         """End the measurement if its save is among those up to `write_seq`."""
         if 0 < self.timed <= write_seq:
             took_us = now_us - self._began_us
-            self.timed, self.usual_us, self._last_us = 0, min(took_us, self._last_us), took_us
+            self.timed = 0
+            self.usual_us = min(took_us, self._last_us)
+            self._last_us = took_us
 
     def peer_us(self, now_us: int) -> int:
         """Return how long a save may take at a peer with such a disk, where it may wait behind another.

@@ -72,7 +72,8 @@ class Elect(BallotElection):
         self._ballot = self._highest = next_ballot(max(state.term, self._highest), state.me, state.n)
         if is_invited:  # The leader hands over. Without this early promise, its next heartbeat would end the campaign.
             state.enter(self._ballot)
-        self._transfer, self._reported = is_invited, 0
+        self._transfer = is_invited
+        self._reported = 0
         self._reports = {peer: _Report(state.commit + 1) for peer in state.others}
         self.held += 1
         state.note("election", f"ballot {self._ballot}")
@@ -81,7 +82,9 @@ class Elect(BallotElection):
 
     def _end_campaign(self) -> None:
         super()._end_campaign()
-        self._ballot, self._reports, self._decrees = 0, {}, defaultdict(Decree)
+        self._ballot = 0
+        self._reports = {}
+        self._decrees = defaultdict(Decree)
 
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
         """Ask again for the reports that have stalled. A report that still grows would only be sent twice.
@@ -152,7 +155,8 @@ class Elect(BallotElection):
         That is the highest vote of each slot, including this replica's. A slot without any cannot be chosen. It gets a
         NOP, since slots are decided in order and all later ones would wait for it.
         """
-        state, decrees = self.state, self._decrees
+        state = self.state
+        decrees = self._decrees
         if not super().wins():
             return False
         for slot, vote in state.log.votes(state.commit + 1):
@@ -196,7 +200,8 @@ class Elect(BallotElection):
         that works. The exceptions are a higher ballot that the leader has asked for (`transfer`), and one of the leader
         itself, which has then ceased to lead.
         """
-        state, ballot = self.state, message.ballot
+        state = self.state
+        ballot = message.ballot
         self._highest = max(self._highest, ballot)
         if not may_promise(state.term, ballot):
             self.refuse(peer)
@@ -229,7 +234,8 @@ class Elect(BallotElection):
         The report waits for the promise to be durable. Say that B reports to C that slot 9 is empty, and forgets its
         promise in a power cut. B could then help the old leader A to choose x there, while C chooses y.
         """
-        ballot, first = message.ballot, message.first
+        ballot = message.ballot
+        first = message.first
         self.follow(ballot)
         # Only progress puts off this replica's campaign. A proposer that hears no answers would otherwise put it off
         # for ever.
@@ -246,7 +252,8 @@ class Elect(BallotElection):
             self._shorten_timeout(self.state.election_us() // 2)
 
     def _report(self, peer: ReplicaId, ballot: int, first: int) -> None:
-        state, pauses = self.state, False
+        state = self.state
+        pauses = False
         for slot, (voted, payload), pauses in page(state.log.votes(first), state.limits.page_bytes):
             state.send(
                 (peer,), Promise(ballot=ballot, first=first, slot=slot, voted=voted, payload=payload, pauses=pauses)

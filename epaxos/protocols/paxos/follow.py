@@ -28,7 +28,8 @@ class Follow:
         A slot that is known to be chosen, or has a vote of this ballot, has this payload already. It is acknowledged
         all the same, since the leader may lack the first acknowledgement.
         """
-        state, slot = self.state, message.slot
+        state = self.state
+        slot = message.slot
         if slot > state.commit and not state.log.has_vote(slot, message.ballot):
             state.put(slot, Entry(message.ballot, message.payload))
         self._learn(message.commit)

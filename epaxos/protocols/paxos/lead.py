@@ -71,7 +71,8 @@ class Lead(BallotLeadership):
         Say that B has voted only in slot 1, and C only in slot 2. With the leader's votes both are chosen, and slot 2
         need not wait until a lost Accept is repeated.
         """
-        state, index = self.state, max(super()._committable(), self.state.commit)
+        state = self.state
+        index = max(super()._committable(), state.commit)
         while decree := self._decrees.get(index + 1):
             decree.voters.update(voter for voter, upto in enumerate(self.copies()) if upto > index)
             if not decree.is_chosen(state.quorum):

@@ -23,7 +23,8 @@ class Paxos(LeaderProtocol):
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         state = State(config, rng, log)
-        lead, follow = Lead(state), Follow(state)
+        lead = Lead(state)
+        follow = Follow(state)
         elect = Elect(state, lead)
         super().__init__(
             state,
@@ -42,7 +43,8 @@ class Paxos(LeaderProtocol):
 
     def why_not_ready(self) -> str:
         """With flexible quorums, say why a majority may not be enough."""
-        text, state = super().why_not_ready(), self.state
+        text = super().why_not_ready()
+        state = self.state
         if text and state.election_quorum > state.quorum:
             return f"{text}, and an election needs {state.election_quorum} voters"
         return text

@@ -79,7 +79,8 @@ class Lead(Leadership):
         and copies x to B. If A replied to x's client now and died, C would still win B's vote, since voters compare the
         last terms first, and would overwrite x. Once B also has an entry of term 3, it refuses C.
         """
-        state, index = self.state, super()._committable()
+        state = self.state
+        index = super()._committable()
         if index > state.commit and state.log.term(index) == state.term:
             return index
         return state.commit

@@ -20,7 +20,8 @@ class Raft(LeaderProtocol):
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         state = State(config, rng, log)
-        elect, lead = Elect(state), Lead(state)
+        elect = Elect(state)
+        lead = Lead(state)
         super().__init__(
             state,
             elect,

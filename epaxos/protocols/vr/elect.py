@@ -52,7 +52,10 @@ class Elect(BallotElection):
 
     def _end_campaign(self) -> None:
         super()._end_campaign()
-        self._wanted, self._logs, self._source, self._is_flowing = 0, {}, None, False
+        self._wanted = 0
+        self._logs = {}
+        self._source = None
+        self._is_flowing = False
 
     def peer_up(self, peer: ReplicaId) -> None:
         self._linked.add(peer)
@@ -96,7 +99,8 @@ class Elect(BallotElection):
 
     def _want(self, view: int) -> None:
         if view != self._wanted:
-            self._wanted, self._wanting = view, {self.state.me}
+            self._wanted = view
+            self._wanting = {self.state.me}
         self.state.leader = self._contact_us = None
         self._ask_all()
 
@@ -148,7 +152,8 @@ class Elect(BallotElection):
             self.on_do_view_change(state.me, self._own_log())
 
     def _own_log(self) -> DoViewChange:
-        state, log = self.state, self.state.log
+        state = self.state
+        log = state.log
         return DoViewChange(
             view=state.term, normal=state.synced, op=log.last, op_view=log.last_term, commit=state.commit
         )
@@ -193,7 +198,8 @@ class Elect(BallotElection):
         Nothing is sent from a compacted or damaged operation on (DR3), since the view must not start with a gap. It
         times out then, and the next replica in rotation tries.
         """
-        state, log = self.state, self.state.log
+        state = self.state
+        log = state.log
         if message.view == state.term and message.op >= log.base:
             entries = ((op, log.entry(op)) for op in range(message.op + 1, log.last + 1))
             with suppress(SpoiledRecord):

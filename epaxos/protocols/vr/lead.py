@@ -36,7 +36,9 @@ class Lead(HistoryLeadership):
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
         """An operation of an earlier view goes as NewState, which names that view. Backups compare their logs by it."""
-        view, commit, op = self.state.term, self.state.commit, prev + 1
+        view = self.state.term
+        commit = self.state.commit
+        op = prev + 1
         message: Message
         if entry is None:
             if round_:

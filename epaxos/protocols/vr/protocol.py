@@ -32,7 +32,9 @@ class Vr(LeaderProtocol):
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         state = State(config, rng, log)
-        elect, lead, follow = Elect(state), Lead(state), Follow(state)
+        elect = Elect(state)
+        lead = Lead(state)
+        follow = Follow(state)
         super().__init__(
             state,
             elect,

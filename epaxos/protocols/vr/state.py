@@ -40,7 +40,8 @@ class State(History):
     def enter(self, term: int) -> None:
         """Move to a later view, of whose log only the committed operations are known to be here."""
         super().enter(term)
-        self.matched, self.goal = self.commit, None
+        self.matched = self.commit
+        self.goal = None
 
     def aim(self, op: int, op_view: int) -> None:
         """Record the last operation of the log with which the view began.

@@ -73,8 +73,10 @@ class Elect(BallotElection):
         )
 
     def _cast(self, vote: Notification) -> None:
-        self._round, self._vote = vote.round, vote
-        self._agreeing, self._epochs = {self.state.me}, {}
+        self._round = vote.round
+        self._vote = vote
+        self._agreeing = {self.state.me}
+        self._epochs = {}
         self._ask_all()
 
     def on_notification(self, peer: ReplicaId, message: Notification) -> None:
@@ -112,7 +114,8 @@ class Elect(BallotElection):
 
         A candidate or a leader gives up if a peer has accepted a later epoch. That peer could never follow it.
         """
-        state, vote = self.state, self._vote
+        state = self.state
+        vote = self._vote
         if vote is not None and (vote.leader, vote.round) == (state.me, message.round):
             self._epochs[peer] = message.epoch
             if len(self._epochs) + 1 >= state.quorum:

@@ -64,8 +64,11 @@ class Lead(HistoryLeadership):
 
         No proposal is in flight at a follower's first report. If it fits, they follow at once, to save a round trip.
         """
-        state, log, progress = self.state, self.state.log, self._on_reply(peer)
-        before, state.reports[peer] = state.reports.get(peer), message
+        state = self.state
+        log = state.log
+        progress = self._on_reply(peer)
+        before = state.reports.get(peer)
+        state.reports[peer] = message
         if progress.probing and message == before:
             return
         progress.rewind(log.agreeing(message.counter, message.zxid_epoch) + 1)
@@ -83,7 +86,10 @@ class Lead(HistoryLeadership):
         Trunc names the last entry here that is not after the follower's zxid, in counter or in epoch. If all such
         entries are compacted, the leader cannot send what follows them, and the follower needs a snapshot.
         """
-        state, log, epoch, report = self.state, self.state.log, self.state.term, self.state.reports.get(peer)
+        state = self.state
+        log = state.log
+        epoch = state.term
+        report = state.reports.get(peer)
         if report is None:
             state.send((peer,), NewEpoch(epoch=epoch), NOTHING)
             return
@@ -129,7 +135,9 @@ class Lead(HistoryLeadership):
         Diff, Trunc, Snap and NewLeader may be lost, so each heartbeat repeats the one that a follower waits for. Round
         0 is not a heartbeat: it only announces a commit.
         """
-        state, epoch, commit = self.state, self.state.term, self.state.commit
+        state = self.state
+        epoch = state.term
+        commit = state.commit
         if entry is not None:
             proposal = Proposal(
                 epoch=epoch, zxid_epoch=entry.term, counter=prev + 1, payload=entry.payload, commit=commit, round=round_

@@ -29,7 +29,9 @@ class Zab(LeaderProtocol):
 
     def __init__(self, config: ProtocolConfig, rng: Random, log: LogView) -> None:
         state = State(config, rng, log)
-        elect, lead, follow = Elect(state), Lead(state), Follow(state)
+        elect = Elect(state)
+        lead = Lead(state)
+        follow = Follow(state)
         synchronise = self._at_leader(lead.on_ack_epoch)
         super().__init__(
             state,

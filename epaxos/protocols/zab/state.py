@@ -41,7 +41,8 @@ class State(History):
     def enter(self, term: int) -> None:
         """Accept a later epoch. Its leader may lack the end of this history, so that is not a known prefix any more."""
         super().enter(term)
-        self.is_prefix, self.reports = False, {}
+        self.is_prefix = False
+        self.reports = {}
 
     def report(self, leader: ReplicaId) -> None:
         """Tell the leader where the history ends, once that and the accepted epoch are on disk.
