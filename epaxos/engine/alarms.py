@@ -22,7 +22,8 @@ class Sleeper:
 
     @wake_us.setter
     def wake_us(self, at_us: int) -> None:
-        before_us, self._wake_us = self._wake_us, at_us
+        before_us = self._wake_us
+        self._wake_us = at_us
         if self._alarms is not None and at_us != before_us:
             self._alarms.moved(before_us, at_us)
 

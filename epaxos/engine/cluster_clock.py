@@ -41,7 +41,8 @@ class ClusterClock:
     """
 
     def __init__(self, n: int) -> None:
-        self._n, self._majority = n, n // 2 + 1
+        self._n = n
+        self._majority = n // 2 + 1
         self._heard: set[PeerId] = set()
         """The peers that have sent a reading since this replica started."""
         self._offsets_us: dict[PeerId, int] = {}
@@ -63,7 +64,10 @@ class ClusterClock:
 
     def enter(self, n: int, others: Container[PeerId], *, votes: bool) -> None:
         """Count the clocks of an epoch's `n` voters: the `others`, and this replica if it `votes`."""
-        self._n, self._majority, self._voters, self._votes = n, n // 2 + 1, others, votes
+        self._n = n
+        self._majority = n // 2 + 1
+        self._voters = others
+        self._votes = votes
         self._offsets_us = {peer: us for peer, us in self._received_offsets_us.items() if peer in others}
         self._median_us = None
 
@@ -93,7 +97,8 @@ class ClusterClock:
         if self._own_us is not None and abs(own_us - self._own_us) >= JUMP_US:
             self._offsets_us.clear()
             self._received_offsets_us.clear()
-            self._median_us, self.jumped_us = None, now.mono_us
+            self._median_us = None
+            self.jumped_us = now.mono_us
         self._own_us = own_us
 
     def in_cluster(self, now: Now, version: int) -> Now:

@@ -91,7 +91,8 @@ class Gate:
             raise broken(
                 f"save {effect.write_seq} of the protocol follows save {self._write_seq} ({Duty.DECLARATIONS})"
             )
-        records, prefix = self.records, self._prefix
+        records = self.records
+        prefix = self._prefix
         for key, value in effect.puts:
             records[prefix + key] = value
         for key in effect.drops:
@@ -131,7 +132,9 @@ class Gate:
 
     def leave(self) -> list[Send]:
         """Remove and return the messages that were waiting to travel with another message."""
-        effects, self.piggybacked, self.leave_us = self.piggybacked, [], NEVER
+        effects = self.piggybacked
+        self.piggybacked = []
+        self.leave_us = NEVER
         return effects
 
     @property

@@ -53,7 +53,8 @@ class Intake:
     ) -> None:
         self._out = out
         self._epoch_log = epoch_log
-        self._queue, self._limits = admission.queue, admission.limits
+        self._queue = admission.queue
+        self._limits = admission.limits
         self._applier = applier
         self._checkpoints = checkpoints
         self._stale = stale

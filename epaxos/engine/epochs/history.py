@@ -142,12 +142,14 @@ class EpochLog:
     def enter(self, epoch: Epoch) -> None:
         """Make this the present epoch. It replaces one of the same number."""
         self.epochs = [*(each for each in self.epochs if each.number < epoch.number), epoch]
-        self.current, self.following = epoch, None
+        self.current = epoch
+        self.following = None
         if epoch.votes:
             self.running, self.executor = self.build(epoch)
             self._protocols[epoch.number] = self.running
         else:
-            self.running, self.executor = NoProtocol(), Position(max(1, epoch.configuration.n))
+            self.running = NoProtocol()
+            self.executor = Position(max(1, epoch.configuration.n))
 
     def leave(self, following: Epoch) -> Records:
         """Set `following`, and return the records with which a start continues in that later epoch.
@@ -219,7 +221,8 @@ class EpochLog:
         found = self.pulled_base(position.sccs)
         if found is not None:
             return found
-        protocol, low = self.protocol(self.at(position.sccs)), position.low_watermark
+        protocol = self.protocol(self.at(position.sccs))
+        low = position.low_watermark
         for lane, slot in enumerate(executed.watermark):
             if slot > (low if isinstance(low, int) else low[lane]):
                 # An unstarted protocol learns only from this how far its log is decided.

@@ -86,7 +86,8 @@ class LeasedReads:
         self.is_due = False
         """True if `retry` must look at all connections although no key has become clean."""
         self._out = out
-        self._queue, self._in_flight = admission.queue, admission.in_flight
+        self._queue = admission.queue
+        self._in_flight = admission.in_flight
         self._headroom = admission.headroom
         self._replies = replies
         self._prefixes = prefixes
@@ -139,7 +140,9 @@ class LeasedReads:
         Thousands may be in flight. So this looks only at the first of a connection, and only if it has a new chance.
         """
         due = set(self._asking) if self.is_due or self._dirty.has_shrunk else self._due
-        self._due, self.is_due, self._dirty.has_shrunk = set(), False, False
+        self._due = set()
+        self.is_due = False
+        self._dirty.has_shrunk = False
         rounds = 0
         while due and rounds < RETRY_ROUNDS_MAX:
             rounds += 1
@@ -187,17 +190,24 @@ class LeasedReads:
         Two kinds of operations are left to the queue: it rejects those that are newer than the cluster version, and
         holds those that need the cluster time until that is known.
         """
-        dirty, held = self._dirty.keys, self._prefixes.held
+        dirty = self._dirty.keys
+        held = self._prefixes.held
         unable = (*self._queue.context.newer, *(() if time_ms else self._queue.context.timed_ops))
         verdicts = bytearray()
         previous = None
         for hash_, key, op, flags in keyed_entries(slice_.packed):
             if flags & WHOLE:
-                is_held, is_clean = self._holds_all, not dirty
+                is_held = self._holds_all
+                is_clean = not dirty
             else:
                 is_held = key != b"" and key.startswith(held) and not (flags & CONT and (op, key) == previous)
                 is_clean = hash_ not in dirty and EVERYTHING not in dirty
-            verdict = _OTHER if not (is_held and flags & READ) else _LOCAL if is_clean and op not in unable else _HELD
+            if not (is_held and flags & READ):
+                verdict = _OTHER
+            elif is_clean and op not in unable:
+                verdict = _LOCAL
+            else:
+                verdict = _HELD
             if flags & CONT:
                 verdicts[-1] = min(verdicts[-1], verdict)
             else:

@@ -38,7 +38,8 @@ class Revocation(NamedTuple):
 
     def packed(self, proposer: Lane) -> bytes:
         """Return the command. Its key differs for each proposer and leaseholder, so that revocations do not contend."""
-        key, hash_ = _KEY + bytes((proposer, self.lane)), 1 + proposer * MAX_REPLICAS + self.lane
+        key = _KEY + bytes((proposer, self.lane))
+        hash_ = 1 + proposer * MAX_REPLICAS + self.lane
         body = key + bytes((CAUSES.index(self.cause),))
         return PACKED_HEADER.pack(1, len(body)) + ENTRY.pack(hash_, 0, len(key), REVOKE_OP, 0) + body
 

@@ -152,7 +152,8 @@ class WaitingWrites:
         `Unseen` is a reminder, sent every quarter of a lease. Without it, one lost `Seen` would cost a whole lease. A
         waiting revocation marks no leaseholder as silent: it waits only for the one that it is about to revoke anyway.
         """
-        quarter_us, silent = self._lease_us // 4, 0
+        quarter_us = self._lease_us // 4
+        silent = 0
         late: list[WriteName] = []
         for write, waiting in self._waiting.items():
             due_us = waiting.until_us - self._lease_us + quarter_us

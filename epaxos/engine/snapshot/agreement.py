@@ -36,7 +36,8 @@ class Agreement:
     def enter(self) -> None:
         """Begin the present epoch. Its voters announce their snapshots again."""
         epoch = self._epoch_log.current
-        self._me, self._n = epoch.lane, max(1, epoch.configuration.n)
+        self._me = epoch.lane
+        self._n = max(1, epoch.configuration.n)
         self.copies = SnapshotCopies(self._me, self._n)
 
     def on_held(self, replica: PeerId, held: Kept) -> bool:
@@ -119,7 +120,8 @@ class Agreement:
         (S58). A disputed snapshot is not handed out so: if it is the damaged one, the copy would give it a majority.
         """
         # Only a voter of the snapshot's own epoch adds to its majority. A lane is a position among the present voters.
-        manifest, lane = self._snapshots.manifest, self._peers.lanes.get(peer)
+        manifest = self._snapshots.manifest
+        lane = self._peers.lanes.get(peer)
         if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
             return self.confirmed()
         copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.copies.numbers))

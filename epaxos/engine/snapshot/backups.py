@@ -135,7 +135,8 @@ class Backups(Sleeper):
 
     def begin_from_memory(self, item: BeginMemoryBackup) -> None:
         """Freeze the state as it is. It has only commands that have executed, and so are decided."""
-        checkpoints, applier = self._checkpoints, self._applier
+        checkpoints = self._checkpoints
+        applier = self._applier
         if not checkpoints.has_state:
             item.refused(str(no_state()))
             return
@@ -152,14 +153,16 @@ class Backups(Sleeper):
         manifest = SnapshotManifest(0, 0, 0, applier.commands, Frontier((0,), frozenset()), [position])
         cutting = Cutting(frozen, manifest, checkpoints.version_of(frozen), MAX_PART_BYTES)
         checkpoints.memory_copy = MemoryCopy(applier, cutting)
-        self._memory_owner, self.wake_us = item.owner, self._now_us() + PIN_US
+        self._memory_owner = item.owner
+        self.wake_us = self._now_us() + PIN_US
         is_disputed = checkpoints.agreement.copies.is_disputed()
         item.frozen(checkpoints.memory_copy, self._choose()._replace(is_disputed=is_disputed, loss=frozen.loss))
 
     def end_from_memory(self, why: str = "its client was silent for a minute: take the backup again") -> None:
         """End the backup from memory, if there is one. Call it at `wake_us`: the view costs memory with each write."""
         self._checkpoints.end_memory_copy(why)
-        self._memory_owner, self.wake_us = None, NEVER
+        self._memory_owner = None
+        self.wake_us = NEVER
 
     def pin(self, item: Pin) -> None:
         """Begin or renew the pins of a backup. They expire otherwise, so a dead backup cannot hold back compaction."""
@@ -178,7 +181,8 @@ class Backups(Sleeper):
 
     def _choose(self) -> BackupRange:
         """Return the content of a backup that ends with the SCC that has executed last."""
-        applier, (snapshot_manifest, is_disputed) = self._applier, self._snapshot()
+        applier = self._applier
+        snapshot_manifest, is_disputed = self._snapshot()
         return BackupRange(
             configuration=self._epoch_log.current.configuration,
             cluster_version=self._checkpoints.version,

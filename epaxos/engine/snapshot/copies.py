@@ -67,7 +67,8 @@ class SnapshotCopies:
             self.own = max(self.own, held.number)
         if replica is not None:
             self.numbers[replica] = max(self.numbers[replica], held.number)
-            self.compacted[replica], self.versions[replica] = held.deleted, version
+            self.compacted[replica] = held.deleted
+            self.versions[replica] = version
         if version == NO_STATE:
             for digests in self._digests.values():
                 digests.pop(replica, None)

@@ -52,7 +52,8 @@ class MemoryCopy:
 
     def end(self, why: str) -> None:
         """Free the view, so that the machine keeps no old values for it. Further reads are refused with `why`."""
-        self._cutting, self._why_ended = None, self._why_ended or why
+        self._cutting = None
+        self._why_ended = self._why_ended or why
 
 
 def unsaved(error: Exception) -> str:

@@ -49,7 +49,8 @@ def cut(
     for checkpoint, some in groupby(batches, lambda each: each.checkpoint):
         at = at._replace(size_bytes=max(at.size_bytes, (sizes or {}).get(checkpoint, 0)))
         rows = [(each.batch.data, sorted(each.voids)) for each in some]
-        page, piece_bytes = cbor.dumps(rows), min(page_bytes, MAX_PART_BYTES - _HEAD.size)
+        page = cbor.dumps(rows)
+        piece_bytes = min(page_bytes, MAX_PART_BYTES - _HEAD.size)
         starts = range(0, len(page), piece_bytes)
         for piece, start in enumerate(starts):
             head = _HEAD.pack(checkpoint, at.commands, at.size_bytes, piece, len(starts))

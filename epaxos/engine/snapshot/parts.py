@@ -41,9 +41,11 @@ def plain_parts(chunks: Iterable[bytes]) -> Cut:
 def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
     """Pack chunks into parts. A part is complete with `full_bytes`, or once no further piece would fit a message."""
     full_bytes = min(full_bytes, MAX_PART_BYTES - _PIECE.size)
-    part, size = [_PACKED], len(_PACKED)
+    part = [_PACKED]
+    size = len(_PACKED)
     for chunk in chunks:
-        at, ends = 0, False
+        at = 0
+        ends = False
         while not ends:
             piece = chunk[at : at + MAX_PART_BYTES - size - _PIECE.size]
             at += len(piece)
@@ -52,7 +54,9 @@ def packed_parts(chunks: Iterable[bytes], full_bytes: int) -> Cut:
             size += _PIECE.size + len(piece)
             complete = None
             if size >= full_bytes:
-                complete, part, size = b"".join(part), [_PACKED], len(_PACKED)
+                complete = b"".join(part)
+                part = [_PACKED]
+                size = len(_PACKED)
             yield _PIECE.size + len(piece), complete
     if len(part) > 1:
         yield 0, b"".join(part)
@@ -65,7 +69,8 @@ def chunks_of(parts: Iterable[bytes]) -> Iterator[bytes]:
         for ends, piece in _pieces(part):
             pieces.append(piece)
             if ends:
-                chunk, pieces = b"".join(pieces), []
+                chunk = b"".join(pieces)
+                pieces = []
                 yield chunk
 
 

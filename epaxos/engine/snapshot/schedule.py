@@ -85,15 +85,18 @@ class Schedule(Sleeper):
 
     def enter(self, lane: Lane | None, n: int) -> None:
         """Begin an epoch of `n` voters. A learner has no lane, and proposes nothing."""
-        self._me, self._n = lane, n
+        self._me = lane
+        self._n = n
 
     def on_executed(self) -> None:
         """Record that a checkpoint has executed, whichever replica has proposed it."""
-        self._proposed_bytes, self.is_wanted = 0, False
+        self._proposed_bytes = 0
+        self.is_wanted = False
 
     def on_snapshot(self) -> None:
         """Record that the present state is that of a snapshot, which was just loaded or begun."""
-        self._frozen_keys, self.wake_us = self._applier.count_keys() or 0, NEVER
+        self._frozen_keys = self._applier.count_keys() or 0
+        self.wake_us = NEVER
 
     def take_due(self, now_us: int) -> bool:
         """Return True if the caller must propose a checkpoint now, and count that as proposed.
@@ -156,7 +159,8 @@ class Schedule(Sleeper):
         elif self._is_saved:
             self.wake_us = NEVER
         else:
-            self.is_wanted, self.wake_us = True, now_us + RETRY_US
+            self.is_wanted = True
+            self.wake_us = now_us + RETRY_US
 
     def _interval_bytes(self) -> int:
         manifest = self._snapshots.manifest

@@ -52,7 +52,9 @@ class Pace(Sleeper):
 
     def begin(self, logged_bytes: int) -> None:
         """Begin a snapshot at this size of the log."""
-        self._logged_bytes, self._owed_bytes, self.wake_us = logged_bytes, -LEAD * self._grace_bytes, NEVER
+        self._logged_bytes = logged_bytes
+        self._owed_bytes = -LEAD * self._grace_bytes
+        self.wake_us = NEVER
 
     def unthrottle(self, item: UnthrottleSnapshot) -> None:
         """Write at the speed of the disk until the given time."""
@@ -60,7 +62,8 @@ class Pace(Sleeper):
 
     def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
         """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""
-        grown_bytes, self._logged_bytes = logged_bytes - self._logged_bytes, logged_bytes
+        grown_bytes = logged_bytes - self._logged_bytes
+        self._logged_bytes = logged_bytes
         self._owed_bytes += LEAD * grown_bytes
         if is_active:
             self._active_us = now_us
