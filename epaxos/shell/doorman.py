@@ -36,7 +36,9 @@ CONNECTIONS_MAX: Final = 64
 @contextmanager
 def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
     """Watch the machine in another thread during a block."""
-    machine, tls, ended = driver.hosted, driver.tls, threading.Event()
+    machine = driver.hosted
+    tls = driver.tls
+    ended = threading.Event()
     assert machine is not None
 
     def read_s() -> float:

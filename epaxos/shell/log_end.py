@@ -43,7 +43,8 @@ class LogEnd:
         self.incarnation = driver.incarnation
         self.key = key
         self._cursor: int | None = None
-        self._began_us, self._timeout_us = driver.now_us(), round(1e6 * dispatcher.timeout_s)
+        self._began_us = driver.now_us()
+        self._timeout_us = round(1e6 * dispatcher.timeout_s)
         self._deadline_us = NEVER
         self._demand_us = self._began_us + 1
         """The time of the next demand. In virtual time, a probe of the same microsecond may precede a write."""
@@ -51,7 +52,8 @@ class LogEnd:
         if key is not None and dispatcher.is_opaque and driver.cluster_version >= NO_QUERY_SINCE:
             with suppress(Rejected):  # the key is longer than any command's
                 packed = pack_commands(dispatcher.secret, [opaque_query(NO_QUERY, reads=[key])])
-                self._read, deadline_us = Proposal(1), self._began_us + self._timeout_us
+                self._read = Proposal(1)
+                deadline_us = self._began_us + self._timeout_us
                 dispatcher.submit(self._read, dispatcher.new_connection_id(), packed, 1, deadline_us)
 
     def look(self, driver: Driver) -> int | None:
@@ -60,7 +62,8 @@ class LogEnd:
             self._read = None
         is_read = self._read is not None and not self._read.left
         if self._cursor is None and (is_read or driver.engine.freshness.proven_us > self._began_us):
-            self._cursor, self._deadline_us = driver.engine.applied.cursor, NEVER
+            self._cursor = driver.engine.applied.cursor
+            self._deadline_us = NEVER
             driver.post(Flush())
         if self._cursor is None and self._read is None and driver.now_us() >= self._demand_us:
             self._demand_us = driver.now_us() + DEMAND_US

@@ -45,7 +45,8 @@ async def claim(
     Release 0.7.0 and earlier stored the name of a plain log at a start without the machine. The machine gets such a
     directory back if its state can still be computed. Otherwise this raises StorageError.
     """
-    store, stored = mounted.store, mounted.owner.machine
+    store = mounted.store
+    stored = mounted.owner.machine
     if type(machine) is PlainLog and (
         _has_saved_state(store) or (stored == MACHINE_UNNAMED and not _was_plain_log(mounted))
     ):

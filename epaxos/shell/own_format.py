@@ -37,7 +37,9 @@ class FormatSearch:
 
     async def seek(self, driver: Driver) -> None:
         """Return once no snapshot is to be fetched. If one arrives, the driver ends the incarnation before that."""
-        snapshots, limits, began_us = driver.engine.snapshots, driver.config.limits, driver.now_us()
+        snapshots = driver.engine.snapshots
+        limits = driver.config.limits
+        began_us = driver.now_us()
         while snapshots.formats.expected is None:
             if snapshots.formats.sources():
                 patience_s = OFFER_S
@@ -50,11 +52,14 @@ class FormatSearch:
             await trio.sleep(LOOK_S)
         if self.misreading is not None:
             raise self.misreading
-        self._has_sought, self._expected = True, snapshots.formats.expected
+        self._has_sought = True
+        self._expected = snapshots.formats.expected
 
     async def verified(self, driver: Driver) -> None:
         """Return once no verification is under way, or it is stuck. A stuck one still stops a wrong state later."""
-        engine, progress, until_s = driver.engine, (-1, 0), 0.0
+        engine = driver.engine
+        progress = (-1, 0)
+        until_s = 0.0
         while engine.snapshots.formats.expected is not None:
             if progress != (progress := (engine.applied.last_scc, engine.snapshots.fetched_us)):
                 until_s = trio.current_time() + OFFER_S
