@@ -33,7 +33,7 @@ def quorum_edge(matrix: Matrix, site: str, size: int) -> tuple[int, str]:
 
 
 def optimum_us(matrix: Matrix, site: str) -> int:
-    """Return the leaderless optimum: one round trip to the nearest majority."""
+    """Return the leaderless optimum: one round trip to the nearest majority, on direct links."""
     return quorum_edge(matrix, site, _sizes(matrix).majority)[0]
 
 

@@ -92,6 +92,8 @@ class Chart:
     """A line across each group of bars."""
     is_logarithmic: bool = False
     """True for a horizontal axis with equal factors, and not equal steps."""
+    replacement: str = ""
+    """A sentence that a page shows instead of the chart, if the picture would show nothing."""
 
     @property
     def slug(self) -> str:

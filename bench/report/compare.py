@@ -21,7 +21,7 @@ from epaxos.bench.report.findings import (
     saturation,
     verdict,
 )
-from epaxos.bench.report.page import folded, in_ms, paragraph, table
+from epaxos.bench.report.page import bullets, folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
 from epaxos.terminal.tables import ms
 
@@ -38,12 +38,10 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield f"<h2>{html.escape(subject)}. {html.escape(real_or_virtual(result))}</h2>"
     first, *others = list(found.loads)[: None if len(found.loads) <= _DETAILED_MAX else 1]
     yield from (by_site(found, first, kind) for kind in found.loads[first][0]["kinds"])
-    yield paragraph(found.headline(), "finding")
+    yield from _finding(found)
     yield paragraph(found.method(), "dim")
     if any(verdict(ours, raft, kind, "p50") for _, kind, ours, raft in found.duels()):
-        yield "<h3>Where Raft is faster</h3>"
-        losses = found.losses()
-        yield table(*losses) if losses.rows else paragraph("Raft is faster in no figure that can be compared.")
+        yield from _wins_of_raft(found)
     yield "<h3>Every cell</h3>"
     yield table(*found.latencies())
     yield from (paragraph(text, "caution") for text in found.cautions())
@@ -55,6 +53,29 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield folded("Bounds, tails and costs", table(*found.costs()) + paragraph(found.about_costs(), "dim"))
     rows = [[site, *map(ms, row)] for site, row in zip(result["sites"], result["rtt_us"], strict=True)]
     yield folded("Round trips, ms", table(["", *result["sites"]], rows, 1))
+
+
+def _finding(found: Findings) -> Iterator[str]:
+    """Yield the answer in one line, and what a reader must know beside it. A click unfolds the other figures."""
+    if answer := found.answer():
+        yield paragraph(answer, "finding")
+        yield folded("Ratios, p99 and other loads", bullets(found.rankings()))
+    else:
+        yield paragraph(" ".join(found.rankings()), "finding")
+    yield from (paragraph(text, "caution") for text in [*found.outages(), *found.detours()])
+
+
+def _wins_of_raft(found: Findings) -> Iterator[str]:
+    yield "<h3>Where Raft is faster</h3>"
+    losses = found.losses()
+    undecided = found.undecided_losses()
+    if losses.rows:
+        yield table(*losses)
+    if undecided.rows:
+        yield paragraph("Raft may be faster in these figures. They are undecided, since their intervals overlap.")
+        yield table(*undecided)
+    if not (losses.rows or undecided.rows):
+        yield paragraph("Raft is faster in no figure that can be compared.")
 
 
 def _subject(found: Findings) -> str:
@@ -84,7 +105,10 @@ def by_site(found: Findings, load: str, kind: str = "writes") -> Chart:
     marks = Series("optimum", [(site, in_ms(found.optimum()[site])) for site in cells[0]["sites"]])
     axis = "site of the client" + ", and its share of the load" * bool(names)
     title = f"Median latency of {kind}, {load}"
-    return Chart(title, real_or_virtual(found.result), axis, "ms", bars, style="bars", marks=None if names else marks)
+    chart = Chart(title, real_or_virtual(found.result), axis, "ms", bars, style="bars", marks=None if names else marks)
+    if all(median_ms < 1 for each in bars for _, median_ms, *_ in each.shown()):
+        return replace(chart, replacement=f"{title}: below 1 ms at every site.")
+    return chart
 
 
 def _distribution(found: Findings, load: str) -> Chart:

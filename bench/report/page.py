@@ -9,8 +9,17 @@ from collections.abc import Sequence
 
 def paragraph(text: str, style: str = "") -> str:
     """Return a paragraph, with a class of the style sheet. Words in backticks are set as code."""
-    content = re.sub("`([^`]+)`", r"<code>\1</code>", html.escape(text))
-    return f'<p class="{style}">{content}</p>'
+    return f'<p class="{style}">{_with_code(text)}</p>'
+
+
+def bullets(texts: Sequence[str]) -> str:
+    """Return a list with an item for each text. Words in backticks are set as code."""
+    items = "".join(f"<li>{_with_code(text)}</li>" for text in texts)
+    return f"<ul>{items}</ul>"
+
+
+def _with_code(text: str) -> str:
+    return re.sub("`([^`]+)`", r"<code>\1</code>", html.escape(text))
 
 
 def preformatted(text: str) -> str:
