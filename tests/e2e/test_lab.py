@@ -27,6 +27,7 @@ from epaxos.bench.harness.cell import CellError, run_cell
 from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.load.workload import CellLoad
 from epaxos.errors import ConfigError
+from epaxos.net.tcp import SLOW_START
 from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology import Matrix
 from epaxos.topology.__main__ import topology
@@ -431,3 +432,17 @@ def test_failover_runs_under_cubic_whatever_the_host_uses(monkeypatch: pytest.Mo
     monkeypatch.setattr(outage, "run", show_routes)
     with pytest.raises(CellError, match="congctl cubic"):
         run_failover(FailoverOptions(sites=("CA", "VA", "IR"), rate_per_s=1))
+
+
+def test_a_lab_turns_slow_start_off_in_its_regions_and_not_on_the_machine(request: pytest.FixtureRequest) -> None:
+    before = SLOW_START.read_text()
+    lab = request.getfixturevalue("lab")
+    for site in lab.sites:
+        with inside(lab.state.namespace(site)):
+            assert SLOW_START.read_text() == "0\n" or not os.access(SLOW_START, os.W_OK)
+    assert SLOW_START.read_text() == before
+
+
+def test_the_error_for_a_missing_lab_names_the_labs_that_exist(lab: Lab) -> None:
+    with pytest.raises(LabError, match=f"there is no lab {OTHER}: choose one of .*{NAME}.* with --name"):
+        find(OTHER)
