@@ -1,5 +1,6 @@
 """Tables fit a terminal, and keep their columns in a pipe."""
 
+import os
 import re
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from epaxos import cli
 from epaxos.cli.status import table
+from epaxos.terminal.console import Console
 from epaxos.terminal.tables import Column, folded
 from tests.support.cluster import running
 
@@ -40,6 +42,15 @@ async def test_status_folds_only_for_a_terminal(autojump_clock, make_config):
     piped, shown = table(found, names), table(found, names, 100)
     assert "\n\n" not in piped and {*piped.split()} == {*shown.split()}
     assert max(len(line) for line in shown.splitlines() if ":" not in line) <= 100
+
+
+@pytest.mark.parametrize(("columns", "width"), [(0, None), (72, 72)])
+def test_a_terminal_without_a_size_gets_whole_tables(columns, width, capsys, monkeypatch):
+    monkeypatch.delenv("COLUMNS", raising=False)
+    with monkeypatch.context() as terminal:
+        terminal.setattr(sys.stdout, "isatty", lambda: True)
+        terminal.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 0)))
+        assert Console(as_json=False).width == width
 
 
 def test_folded_keeps_the_columns_of_one_heading_together():
