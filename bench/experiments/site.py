@@ -169,7 +169,7 @@ def _start_s(text: str) -> int | None:
 @click.option("--clients", default=CompareOptions.clients, show_default=True, type=CLIENTS, help="Open-loop clients.")
 @flags_of(CompareOptions, "seed", "seeds")
 def site(name: str, path: str, start: str, prefix: str, **chosen: Any) -> SiteOptions:
-    """Measure the latency of an existing cluster at the replica NAME.
+    """Measure the latency of a running key-value store at the replica NAME.
 
     Run it near each replica with the same options, and give all files to `epaxos bench report`. It touches only keys
     under its own prefix, and deletes them afterwards. It logs in as other clients do (EPAXOS_USER, EPAXOS_PASSWORD).

@@ -91,7 +91,7 @@ async def test_an_address_that_the_machine_gets_late_is_waited_for(
         return bound(host, port)
 
     monkeypatch.setattr(tcp, "_bound_socket", late)
-    with pytest.raises(AddressUnavailable, match=r"not an address of this machine.*peer_listen") as raised:
+    with pytest.raises(AddressUnavailable, match=r"not an address of this machine.*peer_listen.*`http`") as raised:
         await listen_on(Address("127.0.0.1", 0))
     assert exit_code(raised.value) == EXIT_FAILED, "the service manager starts it again"
     (listener,) = await listen_on(Address("127.0.0.1", 0))
