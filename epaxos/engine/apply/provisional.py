@@ -1,0 +1,60 @@
+"""Provisional cursors: the end of the log, while its last SCCs are not durable.
+
+Say that x has executed as SCC 8, a consumer saves `end_of(8)`, and a crash takes the record of that order. After the
+restart a newer command y may execute as SCC 8, and x as SCC 9. The consumer would skip y.
+
+So the lower 32 bits of such a cursor do not name a command. They hold the mark `01`, the count of the SCCs that are not
+durable (14 bits), and a checksum of their ids (16 bits). A reader compares the checksum with the log once those SCCs
+are durable. If it differs, the reader begins before them: it may get older entries, and misses no newer entry.
+
+In comparisons, and to an earlier release, it is a cursor after the last command of its SCC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+from zlib import crc32
+
+from epaxos import cbor
+from epaxos.engine.apply.applied_log import SCC_BITS, ExecutedLog, end_of
+from epaxos.execution.interface import SccIds
+from epaxos.storage.damage import SpoiledRecord
+
+_MARK: Final = 0b01
+"""No SCC has that many commands. The cursors of a fetched history have `11` there, and salvaged offsets have `10`."""
+_CHECKSUM_BITS: Final = 16
+_COUNT_BITS: Final = 14
+_COUNT_MAX: Final = (1 << _COUNT_BITS) - 1
+
+
+def provisional(durable: int, later: Sequence[SccIds]) -> int:
+    """Return the cursor after the SCCs that follow the SCC `durable`, or after as many of them as it can count."""
+    counted = later[:_COUNT_MAX]
+    if not counted:
+        return end_of(durable)
+    ids = sorted([*id_] for scc in counted for id_ in scc)  # in any order, the same commands are before the cursor
+    checksum = crc32(cbor.dumps(ids)) % (1 << _CHECKSUM_BITS)
+    place = (_MARK << _COUNT_BITS | len(counted)) << _CHECKSUM_BITS | checksum
+    return (durable + len(counted)) << SCC_BITS | place
+
+
+def is_provisional(cursor: int) -> bool:
+    """True for a cursor that `provisional` has made of SCCs that were not durable."""
+    return (cursor >> (_COUNT_BITS + _CHECKSUM_BITS)) & 0b11 == _MARK
+
+
+def settled(cursor: int, log: ExecutedLog) -> int | None:
+    """Return the plain cursor that a provisional cursor stands for, or None until its SCCs are durable."""
+    last = cursor >> SCC_BITS
+    durable = max(0, last - (cursor >> _CHECKSUM_BITS & _COUNT_MAX))
+    if durable >= log.gone.sccs:
+        with suppress(SpoiledRecord):  # the reader will meet that record
+            found = [*islice((scc for _, sccs, _ in log.sccs(durable + 1) for scc in sccs), last - durable)]
+            if len(found) < last - durable:
+                return None
+            if provisional(durable, found) == cursor:
+                return end_of(last)
+    return end_of(durable)
