@@ -1,9 +1,9 @@
 """Followers replace a leader whose links are slow or full, if they have prompt links to each other.
 
 Such a leader is still heard, so no election timeout ends. Nor can it hand over: it does not know the links between its
-followers, and its request would wait in the same queues. So a follower *shuns* it: for a few election timeouts it
-holds back all events of that link, and campaigns as if the link had broken. That is safe, since a network may delay
-any message. A follower that shuns alone wins no election, and then takes the held events, so none is sent twice.
+followers, and its request would wait in the same queues. So a follower *shuns* it: it holds back all events of that
+link, and campaigns as if the link had broken. That is safe, since a network may delay any message. The follower takes
+the held events as soon as it knows another leader, or else after a few election timeouts. So none is sent twice.
 
 An idle link looks prompt, but may be as narrow as the leader's. An election would then only send a burst once more. So
 each attempt begins with a *probe*: the follower sends padding to the others, and goes on only if its pings stay prompt.
@@ -72,8 +72,9 @@ class SlowLeader:
         passed_us, self._sampled_us = min(now_us - self._sampled_us, 2 * PING_US), now_us
         if self.held or state.now.version < Padding.since:  # without padding, every probe would pass
             return
-        if state.leader not in (None, self._leader):
-            self._leader, self._slow_us = state.leader, 0
+        if self.is_replaced():
+            self._leader = state.leader
+            self._slow_us = 0
         if not state.commit < self._awaited[0] <= state.log.last:
             self._awaited = state.log.last, now_us
         if now_us > self._attempted_us + MEMORY_US:
@@ -130,7 +131,7 @@ class SlowLeader:
 
     def _shun(self) -> None:
         state, leader = self.state, self._leader
-        if leader is None or state.leader not in (None, leader):
+        if leader is None or self.is_replaced():
             return
         self._slow_us = 0
         self._was_linked = leader not in state.unlinked
@@ -143,17 +144,28 @@ class SlowLeader:
         state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + shun_us))
 
     def holds(self, event: Event) -> bool:
-        """While `held` has any: hold back an event of the shunned leader, and return whether it is one."""
+        """Hold back `event` if it comes from the shunned leader's link, and return True in that case.
+
+        Call this only while a leader is shunned, which is when `held` is not empty.
+        """
         if isinstance(event, Receive | Heard | Rtt | PeerUp | PeerDown) and event.peer == self._leader:
             self.held.append(event)
             return True
         return False
 
+    def is_replaced(self) -> bool:
+        """True if this replica knows a leader other than the slow one.
+
+        Shunning must then end. Say that B has replaced A, and still holds back A's messages. A follows B and calls
+        itself ready, but B never sees the writes that A forwards.
+        """
+        return self.state.leader not in (None, self._leader)
+
     def release(self) -> list[Event]:
         """End the attempt, and return the events that were held back."""
         state, leader = self.state, self._leader
         assert leader is not None
-        if leader == state.preferred and state.leader not in (None, leader):
+        if leader == state.preferred and self.is_replaced():
             state.prefer_from_us = state.now.mono_us + MEMORY_US
         if self._was_linked:
             self.elect.peer_up(leader)
