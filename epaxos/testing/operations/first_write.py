@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -11,6 +11,7 @@ import trio
 
 from epaxos.engine.core import Engine
 from epaxos.protocols.epaxos.recovery.trigger import ASKS_IF_ALIVE
+from epaxos.protocols.leader.protocol import LeaderProtocol
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.driver import Driver
 from epaxos.testing.operations.hosts import Host
@@ -27,16 +28,22 @@ async def watch_first_write(world: World, host: Host) -> AsyncIterator[None]:
     """Raise Violation if the block lasts for `WITHIN_S` in which the host is ready, and nothing disturbs it."""
 
     async def watch() -> None:
-        since_s, before, pause_s = trio.current_time(), None, 0.0
-        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S + pause_s:
+        since_s = trio.current_time()
+        before = None
+        pause_s = leaderless_s = 0.0
+        while trio.current_time() < max(since_s, world.troubled_s) + WITHIN_S + pause_s + leaderless_s:
             await trio.sleep(_STEP_S)
             drivers = {each: each.replica.driver for each in world.hosts if each.replica and each.is_running}
             found = {each: it.engine.epoch for each, it in drivers.items() if it and not it.readiness.why_not()}
             if world.troubles or host not in found or found != before:
-                since_s, before, pause_s = trio.current_time(), found, 0.0
+                since_s = trio.current_time()
+                before = found
+                pause_s = leaderless_s = 0.0
             elif (driver := drivers[host]) is not None:
                 running = {each.name for each in drivers}
                 pause_s = max(pause_s, _awaited_lease_s(driver.engine, running), _awaited_orphan_s(driver, running))
+                if leaderless_s < _awaited_election_s(driver, {each.name: it for each, it in drivers.items()}):
+                    leaderless_s += _STEP_S
         raise Violation(f"a first write stalls although its replica is ready: at {host}")
 
     async with bare_nursery() as nursery:
@@ -70,3 +77,19 @@ def _awaited_orphan_s(driver: Driver, running: set[str]) -> float:
     owing = [voter for voter, highest, low in zip(voters, known, decided, strict=True) if low < highest]
     is_awaited = any(voter.name not in running and voter.lost_s == -math.inf for voter in owing)
     return ASKS_IF_ALIVE * driver.config.limits.retry_ms / 1e3 if is_awaited else 0
+
+
+def _awaited_election_s(driver: Driver, drivers: Mapping[str, Driver | None]) -> float:
+    """Return the longest election timeout if the leader that the replica names runs but does not lead, or else 0.
+
+    Say that all replicas were frozen. The leader resigns when it thaws, since it has heard nothing for so long. No
+    message says so, and its followers go on naming it until their election timeouts end.
+    """
+    protocol = driver.engine.protocol
+    if not isinstance(protocol, LeaderProtocol) or protocol.state.leader is None:
+        return 0
+    voters = driver.membership.roster.voters(driver.engine.configuration)
+    named = drivers.get(voters[protocol.state.leader].name)
+    if named is None or named.engine.protocol.status().get("role") == "leader":
+        return 0
+    return 2 * protocol.state.election_us() / 1e6
