@@ -1,10 +1,12 @@
-"""Answers new connections to the client port while a long read keeps the replica's own thread.
+"""Answers new connections to the client port while a long read occupies the replica's own thread.
 
 To a client, a replica in a long read is as silent as a frozen one. Say that a report of 7 s runs at CA, and its client
-gives up and asks VA. Two of three replicas would stand still, and with them every write. So another thread tells the
-client's probe for how long the read has run, and the client waits for it (`Route._abandon`).
+gives up and asks VA. Two of three replicas would stand still, and with them every write. So the client opens a second
+connection, on which another thread tells it for how long the read has run. The client then keeps waiting for the read
+(`Route._abandon`).
 
-A read that holds the interpreter's lock stops that thread too. Its client then asks one more replica, and no third.
+A read that holds the interpreter's lock stops the other thread too. The client then tries one more replica, but never a
+third.
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ ANSWER_S: Final = 1.0
 """The time that a connection has for its handshake and its first command."""
 THREAD: Final = "epaxos-doorman"
 CONNECTIONS_MAX: Final = 64
-"""The most that are answered at a time. Further ones wait in the port's queue."""
+"""The most connections that are answered at a time. Further connections wait in the port's queue."""
 
 
 @contextmanager
 def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
-    """Watch the machine in another thread during a block."""
+    """While the block runs, another thread watches the machine, and answers new connections during a long read."""
     machine = driver.hosted
     tls = driver.tls
     ended = threading.Event()
@@ -79,7 +81,8 @@ def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterato
 async def _answer(accepted: socket.socket, reply: bytes, tls: Tls, pace: handshake.Pace) -> None:
     with accepted, suppress(OSError, trio.BrokenResourceError), trio.move_on_after(ANSWER_S) as limit:
         stream: trio.abc.Stream = trio.SocketStream(trio.socket.from_stdlib_socket(accepted))
-        data = bytes(await stream.receive_some())  # unread bytes would turn the close into a reset, without the reply
+        # Read the request first. Closing a socket with unread bytes resets the connection, and the reply would be lost.
+        data = bytes(await stream.receive_some())
         if data.startswith(handshake.FIRST_BYTES) and (context := tls.for_clients) is not None:
             await handshake.answer(stream := TlsStream(stream), context, data, pace, limit)
             await stream.receive_some()

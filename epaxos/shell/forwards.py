@@ -1,4 +1,4 @@
-"""The names that earlier releases had on `Replica` for their own front end. No page has shown them.
+"""Deprecated names of `Replica`, which earlier releases had for their own Redis server. The manual never showed them.
 
 Each still works, with a DeprecationWarning. `Forwards` hides them from `dir`, editors and type checkers.
 """
@@ -20,7 +20,7 @@ from epaxos.shell.dispatcher import Dispatcher
 
 
 class Forwards:
-    """The base of `Replica`, which looks for a name that it lacks among the deprecated ones."""
+    """The base class of `Replica`. An attribute that `Replica` lacks is looked up in `Deprecated`."""
 
     dispatcher: Dispatcher
 
@@ -39,7 +39,10 @@ class Deprecated:
         self._dispatcher = dispatcher
 
     def _deprecated(self, name: str, stacklevel: int = 3) -> Dispatcher:
-        """Warn at the caller's line. A property runs inside of `__getattr__`, which is one more level."""
+        """Warn at the caller's line, and return the dispatcher.
+
+        A property passes a `stacklevel` of 4, since it runs inside `__getattr__`.
+        """
         text = f"Replica.{name} is deprecated: use `propose`, `read` or `session`, or a Redis client"
         warnings.warn(text, DeprecationWarning, stacklevel=stacklevel)
         return self._dispatcher

@@ -32,7 +32,10 @@ class _Outcome:
 
 
 async def give_up_leases(driver: Driver | None) -> None:
-    """End local reads, and wait until the peers know it. Return at once at a replica that holds no prefix."""
+    """End local reads, and wait until the peers know it.
+
+    Returns at once if this replica is not a leaseholder.
+    """
     configuration = None if driver is None or driver.is_closed else driver.engine.configuration
     if driver is None or configuration is None or configuration.leases is None:
         return

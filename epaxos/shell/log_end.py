@@ -1,23 +1,25 @@
 """Finds the end of the log: a cursor of this replica above every entry that was acknowledged anywhere before a moment.
 
-`log(follow=False)` stops there, and a position that the log has not reached by then is not of this log. The search logs
-nothing. It waits for one of two things, each begun after that moment, and then takes the cursor of all that has
-executed here. Whatever had executed at the end of the wait is below that cursor.
+`log(follow=False)` stops there, and a position that the log has not reached by then is not of this log. The search adds
+nothing to the log. It waits for one of two reads, begun after that moment, and then takes the cursor above everything
+that has executed here.
 
 - **A linearizable read of the key**, which the machine does not see. Its reply comes only once every acknowledged write
   of the key has executed here: otherwise a `read` would be stale too. That holds by a quorum's dependencies under
   EPaxos, by the read index under a leader, and by the lease with local reads, whose demands on clocks it shares. Writes
   of other keys do not hold it up.
-- **A freshness probe**, for all keys, and wherever that read is not answered. Every protocol must answer it with a
-  point that covers each write that any replica had decided (duty 6 of `protocols/interface.py`). A write is decided
-  before it is acknowledged, and before any consumer gets it. The probe always asks a quorum, also with local reads. It
-  does not count after a Stop, since the next epoch may have acknowledged more. A read replica has its source send the
-  probe, and counts only an answer with all that the source had executed at its end (`engine/learner/serve.py`).
+- **A freshness read**, for all keys, and wherever the read of a key is not answered. Every protocol must answer it with
+  a point that covers each write that any replica had decided (duty 6 of `protocols/interface.py`). A write is decided
+  before it is acknowledged, and before any consumer gets it. The freshness read always asks a quorum, also with local
+  reads. It does not count after a Stop, since the next epoch may have acknowledged more. A read replica has its source
+  make the freshness read, and counts only an answer with all that the source had executed at its end
+  (`engine/learner/serve.py`).
 
 So a replica that is cut off, or a deposed leader, finds no end. One that lags finds it only once it has caught up.
 
-Replicas of 0.7.0 answer reads and probes alike. But they send no probe on request, so below cluster version 8 a read
-replica waits for its source's periodic one. It then relies on the age that the source reports (`Arrival.is_proven`).
+Replicas of 0.7.0 answer both kinds of read. But they make no freshness read on request, so below cluster version 8 a
+read replica waits for its source's periodic one. It then relies on the age that the source reports
+(`Arrival.is_proven`).
 """
 
 from __future__ import annotations
@@ -36,10 +38,16 @@ from epaxos.shell.proposals import Proposal
 
 
 class LogEnd:
-    """One search, in one incarnation. It runs in no task, so a poll that times out loses no progress."""
+    """One search for the end of the log, in one incarnation.
+
+    The search has no task of its own. Its state is here, so a poll that times out loses no progress.
+    """
 
     def __init__(self, dispatcher: Dispatcher, driver: Driver, key: bytes | None) -> None:
-        """The moment is now. With a `key`, the end need only be above the entries that write it."""
+        """Begin the search for the end as of now.
+
+        With a `key`, the end need only be above the entries that write it.
+        """
         self.incarnation = driver.incarnation
         self.key = key
         self._cursor: int | None = None
@@ -47,7 +55,8 @@ class LogEnd:
         self._timeout_us = round(1e6 * dispatcher.timeout_s)
         self._deadline_us = NEVER
         self._demand_us = self._began_us + 1
-        """The time of the next demand. In virtual time, a probe of the same microsecond may precede a write."""
+        """When to demand the next freshness read. The first demand waits a microsecond: in virtual time, a read with
+        the same timestamp as the search may precede a write that it should cover."""
         self._read: Proposal | None = None
         if key is not None and dispatcher.is_opaque and driver.cluster_version >= NO_QUERY_SINCE:
             with suppress(Rejected):  # the key is longer than any command's
@@ -73,8 +82,8 @@ class LogEnd:
     def wake_s(self, now_us: int) -> float | None:
         """Return the trio time of the next `look` if no turn comes before, or None if the reader has waited too long.
 
-        The wait for a quorum, and then that for the disk, each count from their first call. A consumer may have been
-        busy with its entries for much longer.
+        The search waits first for a quorum, and then for the disk. The timeout of each wait counts from the first call
+        of this method in that wait, since the consumer may have been busy with its entries for much longer.
         """
         self._deadline_us = min(self._deadline_us, now_us + self._timeout_us)
         demand_us = self._demand_us if self._cursor is None and self._read is None else NEVER

@@ -1,11 +1,12 @@
 """A start without the machine: `open_replica` runs a plain log where the directory or a voter has a state machine.
 
 The cause is a forgotten argument, or a program that only follows the log. Such a replica votes, takes commands and
-gives entries. But it writes no snapshot, since an empty one would replace the state and the log that gave it. It
-answers no `read` either. So the machine finds its whole state at its next start, with all commands since.
+gives entries to consumers. But it writes no snapshot, since an empty snapshot would replace both the machine's state
+and the log that built it. It answers no `read` either. So the machine finds its whole state at its next start, with all
+commands since.
 
 A machine with a `machine_name` needs none of this: its directories and its peers refuse a plain log. This module is for
-the two names that may meet, those of a plain log and of an unnamed machine.
+the only two kinds that accept each other: a plain log, and a machine without a name.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _COMPACTED: Final = (
 async def claim(
     mounted: Mounted, machine: StateMachine | BatchMachine, name: str, *, ignore_snapshot: bool
 ) -> tuple[Mounted, StateMachine | BatchMachine]:
-    """Store `name` as that of the volume's machine, unless a state would be lost. Return the machine to run.
+    """Record `name` as the volume's machine, unless a state would be lost. Return the volume and the machine to run.
 
     Release 0.7.0 and earlier stored the name of a plain log at a start without the machine. The machine gets such a
     directory back if its state can still be computed. Otherwise this raises StorageError.
@@ -74,19 +75,21 @@ def why_missing(machine: StateMachine | BatchMachine, check: RollbackCheck) -> s
 
 
 def _has_saved_state(store: LiveStore) -> bool:
-    """True if the newest snapshot has a chunk of a machine."""
+    """True if the newest snapshot holds any state of a machine."""
     with suppress(EpaxosError):  # the state was reset, or a record is damaged: the engine deals with both
         snapshots = Snapshots(store, 0)
-        return bool(snapshots.manifests) and any(True for _ in islice(snapshots.load(), 1, None))  # after the sessions
+        # Chunk 0 is the sessions.
+        return bool(snapshots.manifests) and any(True for _ in islice(snapshots.load(), 1, None))
     return False
 
 
 def _was_plain_log(mounted: Mounted) -> bool:
     """True if the unnamed machine of a volume has behaved as a plain log from its first command to its last.
 
-    A program may have written such a machine itself, which saves nothing. But so does a queue that happens to be
-    empty. So the whole log must show empty results too, and end at the snapshot. Only the log of an initial member is
-    whole. If the guess is wrong all the same, `ignore_snapshot` can replay that log.
+    A program may have written its own machine that acts as a plain log, and saves nothing. But a queue that happens to
+    be empty saves nothing either. So every result in the log must be empty too, and the log must end at the snapshot.
+    Only an initial member has the whole log to check. If the guess is wrong all the same, `ignore_snapshot` can replay
+    that log.
     """
     store = mounted.store
     with suppress(EpaxosError):

@@ -1,4 +1,7 @@
-"""The incarnations in which a replica whose code was rolled back gets a state (`engine/snapshot/formats.py`)."""
+"""Gets a state for a replica whose code was rolled back, so that its own snapshot has too new a format.
+
+That can take several incarnations. `engine/snapshot/formats.py` has the steps.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ LOOK_S: Final = 0.05
 
 
 class FormatSearch:
-    """What the incarnations of one start pass on to each other."""
+    """The search for a snapshot in the format of this code. It outlasts the incarnations of one start."""
 
     def __init__(self) -> None:
         self._has_sought = False
@@ -36,7 +39,10 @@ class FormatSearch:
         return False
 
     async def seek(self, driver: Driver) -> None:
-        """Return once no snapshot is to be fetched. If one arrives, the driver ends the incarnation before that."""
+        """Wait for a voter's snapshot, and return if none is to be fetched.
+
+        If a snapshot is fetched, the driver ends the incarnation, and this call never returns.
+        """
         snapshots = driver.engine.snapshots
         limits = driver.config.limits
         began_us = driver.now_us()
@@ -45,7 +51,7 @@ class FormatSearch:
                 patience_s = OFFER_S
             elif all(voter.id in snapshots.formats.announced for voter in driver.membership.roster.others()):
                 break
-            else:  # a voter that runs has a link by then
+            else:  # some voter has announced nothing: wait as long as a running one needs to connect
                 patience_s = (limits.reconnect_max_ms + limits.handshake_timeout_ms) / 1e3
             if driver.now_us() >= max(began_us, snapshots.fetched_us) + patience_s * 1e6:
                 break
@@ -56,7 +62,10 @@ class FormatSearch:
         self._expected = snapshots.formats.expected
 
     async def verified(self, driver: Driver) -> None:
-        """Return once no verification is under way, or it is stuck. A stuck one still stops a wrong state later."""
+        """Wait until the verification of the state has ended, or is stuck.
+
+        A stuck verification stays pending, and still stops the replica if the state later proves wrong.
+        """
         engine = driver.engine
         progress = (-1, 0)
         until_s = 0.0
@@ -69,7 +78,10 @@ class FormatSearch:
             await trio.sleep(LOOK_S)
 
     def goes_on_after(self, error: MachineError, driver: Driver) -> bool:
-        """Return True if the error has ended a verification, so that the next incarnation must fetch."""
+        """Return True if `error` means that the verification has failed.
+
+        The next incarnation then fetches a snapshot.
+        """
         formats = driver.engine.snapshots.formats
         if formats.is_seeking or formats.expected is None:
             return False

@@ -22,7 +22,7 @@ class Proposal:
     __slots__ = ("_failed", "left", "outcomes", "task")
 
     def __init__(self, count: int, failed: Callable[[Rejected | Unknown, int], None] = lambda *_: None) -> None:
-        """`failed` is told of each error, and of the number of commands that get it."""
+        """`failed` is called with each error, and with the number of commands that get this error."""
         self._failed = failed
         self.outcomes: list[Outcome] = [b""] * count
         """The reply or the error of each command, in the order of submission."""
@@ -62,7 +62,7 @@ def pack_proposals(
 ) -> Iterator[tuple[bytes | Rejected, int]]:
     """Pack commands into pieces that each fit a batch, and yield each piece with its number of commands.
 
-    A command that fits no batch is yielded alone. For one that cannot be packed, the error replaces the bytes.
+    A command that fits no batch is yielded alone. If a command cannot be packed, its error stands for the bytes.
     """
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]
