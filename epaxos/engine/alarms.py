@@ -10,7 +10,10 @@ from epaxos.protocols.interface import NEVER
 
 
 class Sleeper:
-    """A part that wants a turn at `wake_us`. That turn must move the time on, or the driver spins."""
+    """A part of the engine that wants a turn at `wake_us`.
+
+    In that turn the part must set a later `wake_us`. Otherwise the driver runs turns without a pause.
+    """
 
     _wake_us = NEVER
     _alarms: Alarms | None = None
@@ -29,7 +32,10 @@ class Sleeper:
 
 
 class Alarms:
-    """The earliest wake time of some parts. There are few, so a list does the work of a heap, without stale entries."""
+    """The earliest wake time of a few sleepers.
+
+    With so few, scanning them all is as good as a heap, and leaves no stale entries.
+    """
 
     __slots__ = ("next_us", "sleepers")
 

@@ -25,10 +25,10 @@ from epaxos.protocols.interface import Now
 JUMP_US: Final = 1_000_000
 """A change of this size in this replica's own offset, between two turns, counts as a jump of its wall clock."""
 NOISE_US: Final = 2_000
-"""A wall clock this close to the median is steadier than the readings, and is not corrected."""
+"""A wall clock that is this close to the median is used as it is, since it is steadier than the peers' readings."""
 
 BEHIND_MAX_MS: Final = 60_000
-"""A clock that is further behind the time of an executed batch is wrong, however long ago that batch was."""
+"""If a clock is more than this behind the time of an executed batch, it is wrong, however old that batch is."""
 DISPUTE_MS: Final = 60_000
 """Clocks that differ by more have not merely drifted apart: one of them is wrong."""
 
@@ -54,11 +54,12 @@ class ClusterClock:
         self._own_us: int | None = None
         """This replica's own offset at the last `look`, or None before the first."""
         self._rtts_us: dict[PeerId, deque[int]] = defaultdict(lambda: deque(maxlen=8))
-        """The latest round-trip times to each peer. Several, since one may have queued; few, since routes change."""
+        """The latest round-trip times to each peer. Several are kept, since one may have waited in a queue. Only a few
+        are kept, since routes change."""
         self._median_us: int | None = None
         """The offset that `in_cluster` applies, or None if it must be computed again."""
         self._agreed_us: int | None = None
-        """The last such offset that was computed from the clocks of a majority."""
+        """The last value of `_median_us` that was computed from the clocks of a majority."""
         self.jumped_us = 0
         """The monotonic time at which this replica's wall clock last jumped, and all readings were forgotten."""
 
@@ -76,7 +77,8 @@ class ClusterClock:
 
         A reading that has waited on a stalled link looks like a slow clock. Say that B's clock is right, and its
         reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So the
-        known offset, at first this replica's own, changes only as far as no possible age of the reading explains it.
+        known offset changes only by the part of the difference that the reading's age cannot explain. Until a peer's
+        first reading, the known offset is this replica's own.
         """
         self._heard.add(peer)
         is_first = peer not in self._received_offsets_us
@@ -88,7 +90,10 @@ class ClusterClock:
         return 0 if is_first else self._received_offsets_us[peer] - known_us
 
     def measured(self, peer: PeerId, rtt_us: int) -> None:
-        """Record a round-trip time to the peer. The shortest recent one shows how long its next readings travel."""
+        """Record a round-trip time to the peer.
+
+        The shortest recent one estimates how long its readings take to arrive.
+        """
         self._rtts_us[peer].append(rtt_us)
 
     def look(self, now: Now) -> None:
@@ -116,8 +121,8 @@ class ClusterClock:
             if len(offsets_us) >= self._majority:
                 self._agreed_us = self._median_us
             elif self._agreed_us is not None:
-                # This replica's wall clock has jumped, so it must not decide alone. The last offset of a majority is
-                # likely to hold still, since the monotonic clock seldom jumps.
+                # This replica's wall clock has jumped, so it must not set the time alone. The last offset that a
+                # majority gave is probably still right, since the monotonic clock seldom jumps.
                 self._median_us = self._agreed_us
         return Now(now.mono_us, now.wall_us, now.mono_us + self._median_us, version, now.device_us)
 
@@ -134,7 +139,7 @@ class ClusterClock:
             return 0
         slower_ms, faster_ms = (now.mono_us + middle[0]) // 1000, (now.mono_us + middle[1]) // 1000
         time_ms = faster_ms if newest_ms - slower_ms > min(faster_ms - newest_ms, BEHIND_MAX_MS) else slower_ms
-        return min(max(time_ms, 1), TIME_MAX)  # 0 means unknown, and a batch's header holds no more
+        return min(max(time_ms, 1), TIME_MAX)  # 0 means unknown, and a batch's header holds at most `TIME_MAX`
 
     def is_disputed(self, now: Now, newest_ms: int) -> bool:
         """True if the first reading of a missing voter could move `time_ms` far ahead. No TTL may begin then.
@@ -159,7 +164,10 @@ class ClusterClock:
         return None if offset_us is None or not time_ms else now.mono_us + offset_us - 1_000 * time_ms
 
     def _middle(self, now: Now) -> tuple[int, int] | None:
-        """Return the offsets in the middle, the lower one first. They are one and the same if their number is odd."""
+        """Return the two middle offsets, the lower one first, or None without the clocks of a majority.
+
+        With an odd number of clocks, both are the median.
+        """
         theirs_us = self._offsets_us.values()
         offsets_us = sorted((now.wall_us - now.mono_us, *theirs_us) if self._votes else theirs_us)
         if len(offsets_us) < self._majority:  # among fewer clocks, a wrong one could decide the time

@@ -78,8 +78,8 @@ class Intake:
     def request(self, request: Submit) -> None:
         """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve.
 
-        A replica whose state is discarded executes nothing, so no reply would come. A learner, which has no lane,
-        cannot propose, but has a state to read.
+        A replica whose state is discarded executes nothing, so no reply would come. A learner cannot propose, but has a
+        state to read.
         """
         if not self._checkpoints.has_state:
             request.waiter.fail(0, request.count, no_state())
@@ -113,7 +113,7 @@ class Intake:
     def _refuse_session(self, packed: bytes) -> Rejected | None:
         """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds.
 
-        A session's name has the id of the member that gave it, and a learner has none yet. Say that two learners give
+        A session's name has the id of the member that gave it, and a learner has no id yet. Say that two learners give
         the same name, and both are promoted. Command 1 of one client would pass for a retry of the other's, and get its
         result.
         """

@@ -39,22 +39,27 @@ class ProtocolSpec(NamedTuple):
     commit_quorum: Callable[[int], int] = lambda n: quorums(n).majority
     """Maps a cluster size to the replicas that a commit without conflicts waits for, coordinator or leader included."""
     codes: Collection[int] = ()
-    """The codes reserved for its messages. 36 to 40 are those of `protocols/leader`; the engine's begin at 192."""
+    """The codes reserved for the protocol's messages. Codes 36 to 40 belong to `protocols/leader`, and the engine's
+    codes begin at 192."""
     prefixes: Mapping[bytes, str] = {}
-    """Maps the first letter of its record keys to their contents. `storage.prefixes` has the letters that are taken."""
+    """Maps the first letter of the protocol's record keys to their contents. `storage.prefixes` has the letters that
+    are taken."""
     seeds: Mapping[int, int] = {}
     """Maps a cluster size to its share of the simulator's seeds. Without any, the protocol runs only if it is named."""
     contended: str = ""
-    """If conflicts cost time: the name of a function from round trips to (fixed quorum, hot-key latencies)."""
+    """For a protocol in which conflicts cost time: the name of a function that maps round-trip times to (fixed quorum,
+    latencies of hot keys)."""
     since: int = 1
-    """The cluster version of its first release. Replicas that run it all know its messages, at any cluster version."""
+    """The cluster version of the protocol's first release. Every replica that can run the protocol knows all of its
+    messages, at any cluster version."""
     is_flexible: bool = False
     """True if the operator may choose a commit quorum below a majority, as in Flexible Paxos. The protocol's options
     then hold that size, as `quorums.commit_options` encodes it."""
     core: str = ""
-    """If its options name a *fixed quorum*, the majority that decides hot keys: the function that reads its bitmap."""
+    """For a protocol whose options name a *fixed quorum*, the majority that decides hot keys: the name of the function
+    that reads that quorum from the options, as a bitmap."""
     title: str = ""
-    """Its name in sentences, if that is not `name`."""
+    """The protocol's name in sentences, if that is not `name`."""
     latency: Latency | None = None
     """The model of a commit without conflicts: a round trip to the nearest commit quorum, from the client's replica or
     from the leader. Without a model, no tool prints a bound or plans a placement."""
@@ -90,7 +95,7 @@ class ProtocolSpec(NamedTuple):
         return view
 
     def messages(self) -> dict[int, type[Message]]:
-        """Return the messages between its replicas by code, the engine's included."""
+        """Return the messages between replicas of this protocol by code, the engine's included."""
         from epaxos.messages import FIRST_HINT, TABLE
 
         resolve(self.protocol_class)
@@ -194,7 +199,8 @@ def offered() -> Mapping[str, ProtocolSpec | str]:
         except Exception as error:  # noqa: BLE001 (the import runs code of the package)
             cause = error if isinstance(error, _Unfit) else f"{type(error).__name__}: {error}"
             found[name] = f"protocol {name!r} of {path} is refused: {cause}"
-            for code in _foreign_codes() - before:  # it may belong to a protocol that is not imported yet
+            # Unregister the refused package's messages. Their codes may belong to a protocol that is not imported yet.
+            for code in _foreign_codes() - before:
                 del TABLE[code]
     return found
 
@@ -245,7 +251,10 @@ def _check_fields(spec: ProtocolSpec) -> None:
 
 
 def load_built_in() -> None:
-    """Import the built-in protocols. By the time of a switch, a deploy may have removed or replaced their files."""
+    """Import the built-in protocols now.
+
+    By the time that an operator changes the protocol, a deploy may have removed or replaced their files.
+    """
     for spec in PROTOCOLS.values():
         for path in (spec.protocol_class, spec.executor_class, spec.view_class):
             resolve(path)
@@ -276,7 +285,10 @@ def spec_of(name: str) -> ProtocolSpec:
 
 
 def title_of(name: str) -> str:
-    """Return the name of a protocol in sentences. A stored result may be of one that is not installed here."""
+    """Return the name of a protocol in sentences.
+
+    This also works for a protocol that is not installed here, which a stored result may name.
+    """
     spec = PROTOCOLS.get(name) or installed().get(name)
     return spec.title if spec and spec.title else name
 

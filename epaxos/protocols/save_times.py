@@ -8,9 +8,11 @@ from __future__ import annotations
 from typing import Final
 
 HANG_US: Final = 500_000
-"""A save that takes longer is not a brief stall. A hung save never ends, so it would never show in the usual time."""
+"""A save that has run for longer than this seems to hang. It needs a test of its own: a hung save never ends, so it
+would never show in `usual_us`."""
 SAVE_MAX_US: Final = 2_000_000
-"""The most that one save counts for. An idle replica keeps its last measurement, which may be of a disk that hung."""
+"""The longest time that one save counts for. An idle replica keeps its last measurement, which may be of a disk that
+hung."""
 
 
 class SaveTimes:
@@ -40,11 +42,12 @@ class SaveTimes:
             self._last_us = took_us
 
     def peer_us(self, now_us: int) -> int:
-        """Return how long a save may take at a peer with such a disk, where it may wait behind another.
+        """Estimate how long a save may take at a peer whose disk is like this replica's.
 
         Say that all disks of a cluster slow down at once, from 1 ms to a second. By the usual time alone, each replica
         would take its peers for dead, and begin elections or recoveries that need further syncs. So the newest
-        measurement counts, and so does the running one. It is doubled, since a save may wait for the one before it.
+        measurement counts, and so does the running one. The result is doubled, since a save may wait for the one before
+        it.
         """
         newest_us = max(self._last_us, now_us - self._began_us if self.timed else 0)
         return max(self.usual_us, 2 * min(newest_us, SAVE_MAX_US))

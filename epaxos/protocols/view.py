@@ -66,12 +66,16 @@ class View:
     """
 
     lanes: ClassVar[bool] = False
-    """True if an id names its coordinator and one payload for ever. Otherwise it is a place in one log."""
+    """True if each id belongs to one coordinator and keeps its payload for ever. Otherwise an id is a place in one
+    log."""
     actions: ClassVar[Mapping[str, Action]] = {}
     """The actions, by the verb that a scenario uses."""
 
     def place(self, key: bytes) -> InstanceId | None:
-        """Return the id that the record under this key is about, or None. A checkpoint repairs only such a record."""
+        """Return the id that the record under this key is about, or None.
+
+        A checkpoint can repair a damaged record only if the record is about an id.
+        """
         return None
 
     def rows(self, protocol: Protocol, words: Words) -> list[Row]:

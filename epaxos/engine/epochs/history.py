@@ -52,7 +52,10 @@ def builder(limits: Limits, retry_us: int, rng: Random, preferred: str | None = 
 
 
 def with_holdback(build: Build) -> Build:
-    """Return a `Build` whose executors can take SCCs back. Other machines need not pay for the detour."""
+    """Return a `Build` whose executors can take SCCs back (see `Holdback`).
+
+    The wrapper costs time, so it is used only for the machines that need it.
+    """
 
     def built(configuration: Configuration, lane: Lane, log: LogView) -> tuple[Protocol, Executor]:
         protocol, executor = build(configuration, lane, log)
@@ -91,7 +94,7 @@ class Epoch(NamedTuple):
         return self.lane is None or (self.retired_after is not None and scc > self.retired_after)
 
     def record(self) -> Records:
-        """Return its record: CBOR [version, field, …]."""
+        """Return the record of this epoch: CBOR [version, field, …]."""
         return {epoch_key(EPOCHS, self.number): cbor.dumps([VERSION, self.configuration.encode(), *self[1:]])}
 
 
@@ -111,7 +114,10 @@ def stored_epochs(log: LogView) -> list[Epoch]:
 
 
 def stored_configuration(log: LogView) -> Configuration | None:
-    """Return the configuration in which a start continues, or None in epoch 0 of a voter and for a new learner."""
+    """Return the configuration with which a restart continues.
+
+    Return None if no epoch is recorded: at a voter in epoch 0, and at a new learner.
+    """
     epochs = stored_epochs(log)
     return epochs[-1].configuration if epochs else None
 
@@ -140,7 +146,7 @@ class EpochLog:
         self.enter(last)
 
     def enter(self, epoch: Epoch) -> None:
-        """Make this the present epoch. It replaces one of the same number."""
+        """Make `epoch` the present epoch. It replaces an epoch with the same number."""
         self.epochs = [*(each for each in self.epochs if each.number < epoch.number), epoch]
         self.current = epoch
         self.following = None
@@ -203,7 +209,7 @@ class EpochLog:
         return None if recalled is None else recalled[0]
 
     def pulled_base(self, scc: int) -> Base | None:
-        """Return the base that came with a checkpoint, or None if the protocol here decided it."""
+        """Return the base that was pulled with a checkpoint, or None if this replica's own protocol decided it."""
         if not self.at(scc).is_pulled(scc):
             return None
         data = self.log.get(pulled_key(scc))
@@ -214,9 +220,9 @@ class EpochLog:
     def base(self, position: CheckpointPosition, executed: Frontier) -> Base:
         """Return the base of a durable checkpoint, whose state has the ids `executed`.
 
-        It reads no record under the *low watermark*, up to which the checkpoint covers all instances. The last write
-        of a dead replica stays the last of its lane, that replica's part of the log. If this needed that record and it
-        were damaged, no snapshot could ever be offered.
+        This method reads no record below the *low watermark*, up to which the checkpoint covers all instances. Say that
+        it needed the last record of each lane, and that of a dead replica's lane were damaged. No later write would
+        ever replace that record, so no snapshot could be offered again.
         """
         found = self.pulled_base(position.sccs)
         if found is not None:
@@ -225,6 +231,6 @@ class EpochLog:
         low = position.low_watermark
         for lane, slot in enumerate(executed.watermark):
             if slot > (low if isinstance(low, int) else low[lane]):
-                # An unstarted protocol learns only from this how far its log is decided.
+                # A protocol that was not started learns how far its log is decided only from this call.
                 protocol.recall(InstanceId(EPOCH, slot, lane))
         return Base(low, executed, protocol.memory(low, executed))

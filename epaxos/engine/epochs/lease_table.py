@@ -4,7 +4,7 @@ The table is an immutable field of `Configuration`, so only a *Stop* changes it:
 with another table would acknowledge writes without waiting for a leaseholder that reads their keys (LC1). Writes do not
 wait for a *revoked* leaseholder, which reads by quorum.
 
-`engine/leases/` carries out its rules. Leaseholders stand in it by name, because `members replace` keeps the name and
+`engine/leases/` applies the table. The table lists leaseholders by name, because `members replace` keeps the name and
 changes the member id.
 """
 
@@ -60,7 +60,7 @@ class LeasedPrefix(NamedTuple):
     holders: tuple[str, ...] = ()
     """The names of the leaseholders. Without a name every voter holds the prefix, future voters too.
 
-    The name of a voter that was removed stays. It holds nothing until a voter has that name again.
+    The name of a removed voter stays in the row. It has no effect until a voter has that name again.
     """
 
     def is_held_by(self, name: str) -> bool:
@@ -98,7 +98,10 @@ class LeaseTable(NamedTuple):
 
     @property
     def declared(self) -> LeaseTable:
-        """The table without the fields that the engine sets. Compare these to see whether a user changes anything."""
+        """The table without the fields that the engine sets.
+
+        Compare two of these to see whether a user changed anything.
+        """
         return LeaseTable(self.prefixes, self.lease_us)
 
     def is_held_by(self, name: str) -> bool:
@@ -108,8 +111,8 @@ class LeaseTable(NamedTuple):
     def refusal_reason(self, voters: Collection[str], before: LeaseTable | None) -> str:
         """Return why this table cannot follow `before` among voters with these names, or an empty text.
 
-        A new leaseholder must be a voter. One that the prefix had before may stay, or it could not be removed from the
-        voters without a change of the table.
+        A new leaseholder must be a voter. A leaseholder that the prefix had before need not be one. Otherwise it could
+        not be removed from the voters without a change of the table.
         """
         if not 1 <= len(self.prefixes) <= PREFIXES_MAX:
             return (

@@ -35,7 +35,7 @@ class Base(NamedTuple):
     low_watermark: Order
     """The low watermark of the checkpoint."""
     executed: Frontier
-    """The ids of the instances that have executed with it."""
+    """The ids of the instances that have executed up to and including the checkpoint."""
     memory: bytes
     """The result of `Protocol.memory` for `low_watermark` and `executed`."""
 
@@ -105,7 +105,7 @@ def frontier_of(watermark: list[Any], beyond: list[Any]) -> Frontier:
 
 
 def bytes_of(payload: Payload) -> bytes:
-    """Return the bytes of a batch, or none for a NOP."""
+    """Return the bytes of a batch, or empty bytes for a NOP."""
     return payload.data if isinstance(payload, Batch) else b""
 
 

@@ -1,8 +1,8 @@
 """Read leases: linearizable reads from the state of this replica, for the key prefixes of the epoch's lease table.
 
 A decided write of such a key executes nowhere until each leaseholder has seen it, or the length of a lease has passed.
-A leaseholder reads a key locally while it has seen no unexecuted write of it, and knows all that was decided that long
-ago.
+A leaseholder reads a key locally while it has seen no unexecuted write of it, and knows everything that was decided
+more than a lease ago.
 
 Say that Ireland holds `eu:`, and Japan decides `SET eu:a new`. Ireland marks the key *dirty*, stops reading it locally,
 and sends `Seen`. Only then does the write execute anywhere. If Ireland is cut off, the write waits for a lease, and

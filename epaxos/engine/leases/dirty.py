@@ -4,8 +4,8 @@ Say that this replica gets `SET k new`, and sends `Seen`. The other voters may n
 client. A local read here would still return the old value. So k stays *dirty* until the id of that write has executed
 here, with whatever payload (LW2).
 
-It is not enough that the batch seems gone. A new leader may put another batch at that index, and a third leader the
-first one again. The voters remember the `Seen` all that time.
+The key must stay dirty even if the batch seems to be gone. A new leader may put another batch at that index, and a
+third leader the first batch again. The voters remember the `Seen` all that time.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ class DirtyKeys:
 
     def __init__(self) -> None:
         self.keys: Counter[int] = Counter()
-        """The number of such writes for each key hash, or for `EVERYTHING`. No count is 0."""
+        """For each key hash, or for `EVERYTHING`, the number of unexecuted writes that were seen. No count is 0."""
         self.writes: dict[InstanceId, dict[BatchNumber, Sequence[int] | None]] = {}
-        """The held keys of each batch that was seen at an id. None stands for a batch that is not here."""
+        """For each id, the batches that were seen at it, each with the keys that it writes and this replica holds. The
+        keys are None if the batch has not arrived here."""
         self.has_shrunk = False
         """True if a key has become clean. `LeasedReads` then retries the waiting reads, and clears this flag."""
 
     def add(self, id_: InstanceId, name: BatchNumber, keys: Sequence[int]) -> bool:
-        """Make the keys of a write dirty. Return False if they were known before."""
+        """Make the keys of a write dirty. Return False if this write and its keys were known before."""
         batches = self.writes.setdefault(id_, {})
         if batches.get(name) is not None:
             return False
@@ -56,7 +57,10 @@ class DirtyKeys:
                 self._clean(keys)
 
     def highest_slot(self) -> int:
-        """Return the highest slot of a write whose known keys are dirty, or 0. It shows if a leader has dropped one."""
+        """Return the highest slot of a write that has made known keys dirty, or 0.
+
+        `Lease.is_entry_dropped` uses it to find out whether a new leader has dropped that write.
+        """
         return max((id_.slot for id_, batches in self.writes.items() if any(batches.values())), default=0)
 
     def _clean(self, keys: Sequence[int] | None) -> None:

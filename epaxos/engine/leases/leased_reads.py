@@ -5,8 +5,8 @@ wait for this replica, and a write of a dirty key may be acknowledged already. A
 that a client has seen overwritten.
 
 `Queue.submit` passes in every new slice, and queues the commands that are not answered here. Those take the ordinary
-path, so no read depends on a lease for its progress. An unlogged one is still answered here if the lease allows that
-before its quorum has answered, under the same conditions (LH4).
+path, so no read depends on a lease for its progress. An unlogged read that waits for its quorum is still answered here,
+if it meets the conditions of a local read before the quorum has answered (LH4).
 
 A key is *clean* unless this replica has seen a write of it that has not executed here. A *slice* is the commands of one
 submission that share a batch.
@@ -37,17 +37,18 @@ from epaxos.ids import UNNAMED, BatchNumber
 from epaxos.protocols.interface import Now
 
 RETRY_ROUNDS_MAX: Final = 16
-"""The most submissions of a connection that one turn answers by a retry. Each costs a copy of the rest of its batch."""
+"""The most submissions of one connection that `retry` answers in a turn. Each costs a copy of the rest of its batch."""
 
 _OTHER, _HELD, _LOCAL = range(3)
-"""The verdicts on a command: it is not a read of held keys; it is one, and cannot be answered now; it can be."""
+"""The verdicts on a command. `_OTHER`: it is not a read of keys that this replica holds. `_HELD`: it is such a read,
+but cannot be answered now. `_LOCAL`: it can be answered now."""
 _IS_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\0\0\1")
 _IS_NOT_LOCAL = bytes.maketrans(bytes((_OTHER, _HELD, _LOCAL)), b"\1\1\0")
 
 
 @dataclass(slots=True)
 class ReadCounters:
-    """The reads of one incarnation, in commands."""
+    """Counts the read commands of one incarnation."""
 
     held: int = 0
     """The reads of keys that this replica holds."""
@@ -100,7 +101,8 @@ class LeasedReads:
         self._asking: dict[int, list[_Asking]] = {}
         """For each connection, a heap of its unlogged reads that may have held keys. Some are answered already."""
         self._due: set[int] = set()
-        """The connections that the next `retry` looks at: those with new or further reads, or after a command."""
+        """The connections that the next `retry` looks at: those with new reads, with reads left over from the last
+        `retry`, or with a read that waits for an earlier command."""
 
     def on_arrival(self, slice_: CommandSlice) -> CommandSlice | None:
         """Answer the commands of a new slice that are local reads (LH3). Return the others, or None if none is left."""
@@ -116,28 +118,32 @@ class LeasedReads:
         local = verdicts.count(_LOCAL)
         if not local or not self._may_read(self._out.now) or self._in_flight.connections.has_earlier(slice_):
             return slice_
-        if self._headroom.lack(slice_.packed):  # admission finds the command to reject
+        # Memory is short for some command. Leave the slice to admission, which finds the command to reject.
+        if self._headroom.lack(slice_.packed):
             return slice_
         self._counters.local += local
         rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
         answered = slice_ if rest is None else slice_.select(verdicts.translate(_IS_LOCAL))
-        name = BatchNumber(UNNAMED.origin, 0, next(self._numbers))  # it seeds random replies
+        # The name seeds random replies, so each batch needs its own.
+        name = BatchNumber(UNNAMED.origin, 0, next(self._numbers))
         batch = Batch.of(name, answered.packed, time_ms=time_ms, version=self._queue.context.version)
         self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {slice_.submitted_us: local}))
         return rest
 
     def follow(self, proposed: ProposedBatch) -> None:
-        """Take note of a batch of unlogged reads that asks its quorum now."""
+        """Track a batch of unlogged reads that now asks its quorum, so that `retry` can still answer them locally."""
         for slice_ in proposed.slices:
             if self._prefixes.may_match(slice_.packed):
                 heappush(self._asking.setdefault(slice_.connection_id, []), _Asking(slice_, proposed))
                 self._due.add(slice_.connection_id)
-        self.is_due |= len(self._asking) > 2 * len(self._in_flight.connections)  # free the answered ones
+        # If many connections in `_asking` are done, have `retry` look at all of them, which frees their entries.
+        self.is_due |= len(self._asking) > 2 * len(self._in_flight.connections)
 
     def retry(self) -> None:
         """Answer the unlogged reads in flight that have become local (LH4). Call it at the end of each turn.
 
-        Thousands may be in flight. So this looks only at the first of a connection, and only if it has a new chance.
+        Thousands of reads may be in flight. So this looks only at the first read of each connection, and only if
+        something has changed for that connection.
         """
         due = set(self._asking) if self.is_due or self._dirty.has_shrunk else self._due
         self._due = set()
@@ -158,7 +164,10 @@ class LeasedReads:
         self._due |= due
 
     def _first_if_local(self, connection_id: int) -> _Asking | None:
-        """Return the first reads of a connection if they may be answered now. Drop those that never will be."""
+        """Return the oldest reads of a connection if they may be answered now.
+
+        Stop tracking reads that never can be.
+        """
         asking = self._asking[connection_id]
         while asking:
             first = asking[0]
@@ -166,7 +175,9 @@ class LeasedReads:
                 if not self._may_read(self._out.now):
                     return None
                 if self._in_flight.connections.has_earlier(first.slice_):
-                    self._due.add(connection_id)  # the answer to the earlier command makes no key clean
+                    # Look again in the next turn. The answer to the earlier command cleans no key, so it would not
+                    # trigger a retry.
+                    self._due.add(connection_id)
                     return None
                 verdicts = self._judge(first.slice_, first.proposed.batch.time_ms)
                 if _OTHER not in verdicts:
@@ -183,9 +194,9 @@ class LeasedReads:
     def _judge(self, slice_: CommandSlice, time_ms: int) -> bytes:
         """Return a verdict on each command of a slice, as if the lease were valid and nothing came before the slice.
 
-        A command that names the empty key, or one key twice in a row, is never local. Clients probe a replica with such
-        reads, and a local answer would hide a hung disk. A transaction is not a probe, although its first entry repeats
-        a key: that entry has another operation.
+        A command that names the empty key, or one key twice in a row, is never local. Clients use such reads to test
+        whether a replica works, and a local answer would hide a hung disk. The first entry of a transaction also
+        repeats a key, but it has another operation, so a transaction can be local.
 
         Two kinds of operations are left to the queue: it rejects those that are newer than the cluster version, and
         holds those that need the cluster time until that is known.
@@ -217,7 +228,7 @@ class LeasedReads:
 
 
 def _in_order(slice_: CommandSlice, verdicts: bytearray) -> bytes:
-    """Return the verdicts without the local reads that would overtake an earlier command of their slice.
+    """Return the verdicts, with `_HELD` for each local read that would overtake an earlier command of its slice.
 
     The commands of a coalesced submission belong to different callers, so only those on the same key keep their order.
     """

@@ -1,9 +1,9 @@
 """Revokes the leaseholders that writes would wait for in vain, and finds out when one may return.
 
 Safety needs no revocation: without one, every leased write waits for the length of a lease while a leaseholder is down.
-A revocation is a logged command that conflicts with no client's and changes no state. It lasts until its epoch ends.
-Writes do not wait for a revoked leaseholder, and it reads by quorum. A voter *accuses* a leaseholder by proposing its
-revocation. A voter's *lane* is its position among the voters, and sets of voters are bitmaps of lanes.
+A revocation is a logged command that conflicts with no client's command, and changes no state. It lasts until its epoch
+ends. Writes do not wait for a revoked leaseholder, and it reads by quorum. A voter *accuses* a leaseholder by proposing
+its revocation. Sets of voters are bitmaps of lanes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from epaxos.ids import Lane, PeerId
 from epaxos.quorums import MAX_REPLICAS
 
 UNLINKED_LEASES: Final = 2
-"""A leaseholder is revoked once its link has been down for this many lengths of a lease. A mere reset takes less."""
+"""A leaseholder is revoked once its link has been down for this many lease lengths. A link that was merely reset is
+back sooner."""
 REPEAT_LEASES: Final = 2
 """A revocation that has not taken effect is proposed again after this many lengths of a lease.
 
@@ -74,15 +75,15 @@ class Revocations:
 
     @property
     def linked(self) -> int:
-        """This voter, and those that it has links to."""
+        """This voter and the voters that it has links to, as a bitmap."""
         return self._me | self._lanes_of(self._peers.linked)
 
     @property
     def reached(self) -> int:
         """As `linked`, but without the voters whose disk hangs.
 
-        Such a voter accepts no link from a leaseholder that has restarted. The leaseholder need not wait for one: the
-        voter cannot enter the epoch in which the leaseholder returns, so it neither waits for that leaseholder nor
+        Such a voter accepts no link from a leaseholder that has restarted. The leaseholder need not wait for that link:
+        the voter cannot enter the epoch in which the leaseholder returns, so it neither waits for that leaseholder nor
         accuses it.
         """
         return self._me | self._lanes_of(self._peers.linked - self._peers.stalled)
@@ -114,7 +115,7 @@ class Revocations:
         return recent + 1 >= quorum
 
     def unlinked(self, now_us: int, *, has_quorum: bool) -> int:
-        """Return the voters whose links have long been down.
+        """Return the voters whose links have been down for `UNLINKED_LEASES` lease lengths.
 
         The time without a quorum does not count. A voter that was cut off would otherwise accuse the last peers whose
         links come back.
@@ -125,7 +126,7 @@ class Revocations:
         return sum(1 << lane for lane in down if now_us - self._down_us[lane] >= UNLINKED_LEASES * self._lease_us)
 
     def well(self, now_us: int) -> int:
-        """Return the voters that have just answered, and have links both ways with every voter that any reaches.
+        """Return the voters that have just answered, and have links both ways with every voter that any voter reaches.
 
         Say that the link between A and C is broken, while both reach B. A misses C's `Seen` and revokes it, and C does
         the same to A. Neither counts as well. If they returned, they would revoke each other again and again.
@@ -137,12 +138,12 @@ class Revocations:
         return sum(voter for voter, linked in links.items() if linked == alive and voter & mutual)
 
     def unconnected(self, now_us: int) -> int:
-        """Return the voters that keep this one from being `well`."""
+        """Return the voters whose missing links keep this voter from being `well`."""
         links, alive = self._reports(now_us)
         return alive & ~sum(voter for voter, linked in links.items() if linked & self._me)
 
     def _reports(self, now_us: int) -> tuple[dict[int, int], int]:
-        """Return the voters that each voter reaches, for those that have just answered, and all that any reaches."""
+        """Return the links of each voter that has just answered, by its bit, and the voters that any voter reaches."""
         links = {
             1 << lane: linked
             for lane, (at_us, linked) in self._links.items()

@@ -4,12 +4,13 @@ By then each leaseholder has stopped reading those keys locally, or has lost its
 at once and replied. Its client could then read k at the leaseholder C, which has not heard of the write, and get the
 old value.
 
-Every voter does this for every leased write, whichever replica decided it (LW1). All that reveals a write reveals only
-what has executed somewhere: replies, quorum reads, watches, the log, learners and snapshots. So one wait covers them.
+Every voter does this for every leased write, whichever replica decided it (LW1). Replies, quorum reads, watches, the
+log, learners and snapshots all reveal only writes that have executed somewhere. So this one wait before execution
+covers them all.
 
 A *revocation* is a logged command whose effect is that writes no longer wait for one leaseholder. That effect waits
-here like a write, since C reads on until it sees the revocation or its lease ends (LS2). The command itself changes no
-state, and executes at once: under a leader, its wait would hold up all later entries of the log.
+here like a write, since the leaseholder keeps reading until it sees the revocation or its lease ends (LS2). The command
+itself changes no state, and executes at once: under a leader, its wait would hold up all later entries of the log.
 
 Sets of voters are bitmaps. `Seen` is a leaseholder's word that it has stopped reading the keys of a write locally.
 """
@@ -60,7 +61,7 @@ class _Waiting:
     proceed: Callable[[], None]
     is_revocation: bool
     until_us: int
-    """The monotonic time at which it waits no longer."""
+    """The monotonic time at which the wait ends even without a `Seen`."""
     reminders: int = 0
 
 
@@ -68,17 +69,22 @@ class WaitingWrites:
     """The decided writes that wait at this voter, and the `Seen` of writes that are not decided here yet."""
 
     def __init__(self, lease_us: int, exempt: int, ids_max: int) -> None:
-        """`ids_max` bounds the ids for which an early `Seen` is kept. Beyond it, `remind` requests that again."""
+        """`ids_max` bounds the ids for which a `Seen` is kept that arrives before the decision.
+
+        Beyond that limit an early `Seen` is dropped, and `remind` requests it again.
+        """
         self.exempt = exempt
-        """The voters that no write waits for: this one, and the revoked leaseholders."""
+        """The voters that no write waits for: this voter itself, and the revoked leaseholders."""
         self.remind_us = NEVER
         """The time at which to call `remind` next, or NEVER."""
         self._lease_us = lease_us
         self._ids_max = ids_max
         self._waiting = OrderedDict[WriteName, _Waiting]()
-        """The waiting writes, in the order in which their decisions arrived. A plain dict is slow to empty so."""
+        """The waiting writes, in the order in which their decisions arrived. This is an `OrderedDict` because a plain
+        dict is slow to empty from the front."""
         self._early: dict[InstanceId, dict[BatchNumber, int]] = {}
-        """The leaseholders that have seen each batch at an unexecuted id, if it does not wait here."""
+        """The `Seen` that arrived before the decision: for each unexecuted id and batch, the leaseholders that sent
+        one."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -112,7 +118,7 @@ class WaitingWrites:
             batches[write[1]] = batches.get(write[1], 0) | holder
 
     def on_executed_elsewhere(self, write: WriteName) -> None:
-        """End the wait of a write that a peer has executed, and so has waited for.
+        """End the wait of a write that a peer has executed. That peer has already waited for the leaseholders.
 
         A revocation executes before its wait, so its execution proves nothing: its leaseholder may still read locally.
         """
@@ -128,7 +134,7 @@ class WaitingWrites:
         self._early.pop(id_, None)
 
     def revoke(self, holder: int) -> None:
-        """Let no write wait for a leaseholder, given as its bit, any more."""
+        """Stop waiting for a leaseholder, which is given as its bit."""
         self.exempt |= holder
         for write in list(self._waiting):
             self._end_if_seen(write)
