@@ -61,6 +61,16 @@ def test_a_simulated_narrow_link_queues_messages_and_drops_them_when_the_queue_i
     assert network.arrivals(0, 1, 0, "any", 100) == (307,)
 
 
+def test_targeted_loss_drops_one_type_of_message_on_one_link_until_the_faults_end() -> None:
+    calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
+    network = Network(2, replace(calm, targeted_loss={("Commit", 0, 1): 1.0}), Random(0))
+    assert not network.arrivals(0, 1, 0, "Commit", 0)
+    assert network.arrivals(0, 1, 0, "Accept", 0)
+    assert network.arrivals(1, 0, 0, "Commit", 0)
+    network.heal()
+    assert network.arrivals(0, 1, 0, "Commit", 0)
+
+
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 def test_a_simulated_replica_fetches_a_large_snapshot_without_violations(protocol: str) -> None:
     fetched = next(result for result in seeds_with_only(faults.LARGE_STATE, protocol) if result.installed)

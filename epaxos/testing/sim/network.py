@@ -59,6 +59,7 @@ class Network:
         self._reorders = REORDERING in swarm.kinds
         self._jitter = swarm.jitter
         self._loss = swarm.loss
+        self._targeted_loss = swarm.targeted_loss
         self._duplication = swarm.duplication
         self._late_us = swarm.late_us
         self._queue_bytes = swarm.queue_bytes
@@ -73,6 +74,8 @@ class Network:
         `size` is in bytes, or 0 if the bandwidth is unlimited."""
         link = self._links[source][target]
         if link.cuts or chance(self._rng, self._loss):
+            return ()
+        if self._targeted_loss and chance(self._rng, self._targeted_loss.get((kind, source, target), 0.0)):
             return ()
         delay_us = link.delay_us
         if link.drift:
@@ -139,6 +142,7 @@ class Network:
         """Stop all faults. Nothing is lost or duplicated any more, and delays are bounded: short, or as before without
         jitter. The bandwidth stays, and so do the messages in the queues."""
         self._loss = self._duplication = 0.0
+        self._targeted_loss = {}
         self._late_us = {}
         self._queue_bytes = 0
         self._jitter = min(self._jitter, _CALM_JITTER)
