@@ -17,6 +17,7 @@ from epaxos.packing import pack_commands
 from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Violation
 from epaxos.testing.sim.forks import between, chance, pick
+from epaxos.testing.sim.loads.merging import Member, Merger
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
 
@@ -87,6 +88,14 @@ class Order:
         if chance(self._client.rng, _HEDGES):
             self._client.later(self.send)
 
+    def repeat(self) -> None:
+        """Send one more copy, even after the result, as a client would that has lost the reply."""
+        if self.call.outcome is not Outcome.DONE:
+            self.send()
+        elif node := self._client.any_node():
+            self._copies += 1
+            self._client.submit(node, Copy(self, node.incarnation), self._run)
+
     def replied(self, data: bytes) -> None:
         """Take the result of a copy, which is the result of all of them."""
         call = self.call
@@ -130,10 +139,11 @@ class Order:
 
 
 class SessionClient:
-    """One client, with one session at a time."""
+    """One client, with one session at a time. With a `merger`, its commands share submissions with others."""
 
-    def __init__(self, clients: Clients, number: int) -> None:
+    def __init__(self, clients: Clients, number: int, merger: Merger | None) -> None:
         self.clients = clients
+        self._merger = merger
         self.rng = clients.world.forks[f"workload.session.{number}"]
         self._fifo = chance(self.rng, 0.3)
         self._depth = between(self.rng, 1, 6)
@@ -153,11 +163,16 @@ class SessionClient:
     def any_node(self) -> Node | None:
         """Return a voter that is up, or None."""
         up = [node for node in self.clients.world.nodes if node.serves]
-        return pick(self.rng, up) if up else None
+        if not up:
+            return None
+        return pick(self.rng, up) if self._merger is None else self._merger.choose(up)
 
     def submit(self, node: Node, copy: Copy, packed: bytes) -> None:
-        """Submit a run of one command to a replica, on a connection of its own."""
+        """Submit one command to a replica, on a new connection. The opening and the end of a session go alone."""
         self._copies.append(copy)
+        if self._merger is not None and copy.calls:
+            self._merger.put(node, Member(copy, packed))
+            return
         deadline_us = self.clients.world.now_us + self.clients.draw_deadline_us()
         node.put(Submit(copy, self.clients.new_connection_id(), packed, 1, node.mono_us(deadline_us)))
 
@@ -170,8 +185,11 @@ class SessionClient:
 
     # -- the session
 
+    def _goes_on(self) -> bool:
+        return self.clients.left > 0 if self._merger is None else self._merger.is_busy
+
     def _connect(self) -> None:
-        if not self.clients.left:
+        if not self._goes_on():
             return
         node = self.any_node()
         if node is None:
@@ -217,19 +235,26 @@ class SessionClient:
 
     def _issue(self) -> None:
         session, node = self._session, self.any_node()
-        if session is None or not self.clients.left:
+        if session is None or not self._goes_on():
             return
         if chance(self.rng, _CLOSES):
             self._close(session)
             return
         if node is not None and len(self._open) < self._depth:
-            number = self._numbers.take()
-            connection_id = self._connection_id if self._fifo else self.clients.new_connection_id()
-            call = self.clients.new_call(node, connection_id, pure=self._fifo)
-            order = Order(self, session, Stamp(session, number, self._numbers.low_watermark, self._fifo), call)
-            self._open.append(order)
-            order.send()
+            self._begin(session, node)
         self.later(self._issue)
+
+    def _begin(self, session: SessionId, node: Node) -> None:
+        if self._merger is not None:
+            self._merger.add_command()
+        number = self._numbers.take()
+        connection_id = self._connection_id if self._fifo else self.clients.new_connection_id()
+        call = self.clients.new_call(node, connection_id, pure=self._fifo)
+        order = Order(self, session, Stamp(session, number, self._numbers.low_watermark, self._fifo), call)
+        self._open.append(order)
+        order.send()
+        if self._merger is not None:
+            self.clients.world.after(between(self.rng, 0, 3 * _RETRY_US), order.repeat)
 
     def settled(self, order: Order, number: int) -> None:
         """Take note that a command has its outcome."""
