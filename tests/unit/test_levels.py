@@ -10,6 +10,7 @@ import pytest
 
 from tests import levels
 from tests.conftest import WITHIN_S
+from tests.operands import Operands
 from tests.unrun import unrun
 
 TESTS = {
@@ -215,3 +216,22 @@ SOURCE = """class Door:
 
 def test_a_function_is_listed_if_no_line_of_its_body_has_run():
     assert list(unrun(ast.parse(SOURCE), {1, 2, 4, 5, 7})) == ["Door.opened.inner", "Door.closed"]
+
+
+CONDITIONS = """def admits(guest, door):
+    assert guest or door
+    return guest is not None and guest.real > 0 and guest.real > 5 and (door.pop() or not door)
+def size(given, default):
+    return given or default
+"""
+
+
+def test_an_operand_is_listed_if_its_expression_always_has_the_same_value_without_it():
+    operands = Operands()
+    names = {"_watch": operands.watch}
+    exec(operands.compile(CONDITIONS, "door.py"), names)
+    door = [0, 0, 0, 1]
+    assert [names["admits"](guest, door) for guest in (None, 0, 3, 9, 9)] == [False, False, False, 1, False]
+    assert door == [0, 0], "no call is made that the source would skip"
+    assert [names["size"](given, 7) for given in (0, 3)] == [7, 3]
+    assert list(map(str, operands.undecided())) == ["door.py:3: and guest.real > 0", "door.py:3: or not door"]
