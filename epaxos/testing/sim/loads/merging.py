@@ -5,19 +5,16 @@ The engine divides a submission that has both new commands and retries. It would
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.command import READ, SESSION_OP, Command
-from epaxos.engine.submission import Submit, SubmitCoalesced
+from epaxos.engine.submission import Submit, SubmitCoalesced, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import merge_packed, unpack_commands
 from epaxos.testing.checkers.record import Call, Incarnation, Violation
 from epaxos.testing.sim.forks import between, chance, pick
-from epaxos.testing.sim.loads.workload import Asker, Clients
+from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.node import Node
-
-if TYPE_CHECKING:
-    from epaxos.testing.sim.loads.sessions import Copy
 
 MERGING_SEEDS: Final = 0.4
 """The share that has a `Merger`, of the seeds with sessions whose batches can hold several commands."""
@@ -31,10 +28,18 @@ _STAYS: Final = 0.8
 """The chance that a command goes to the first of the serving replicas, where it meets others and its earlier copies."""
 
 
+class Caller(Waiter, Interface):
+    """The waiter of one command."""
+
+    @property
+    def calls(self) -> list[Call]:
+        """The command's call in the history, as a list of one."""
+
+
 class Member(NamedTuple):
     """One command of a merged submission."""
 
-    waiter: Copy | Asker
+    waiter: Caller
     packed: bytes
 
 
@@ -56,7 +61,7 @@ class Merged:
         for position in range(first, first + count):
             self._take(position).fail(0, 1, error)
 
-    def _take(self, position: int) -> Copy | Asker:
+    def _take(self, position: int) -> Caller:
         if position not in self._waiters:
             raise Violation("answers", f"command {position} of the submission {self.calls} is answered once more")
         return self._waiters.pop(position)
