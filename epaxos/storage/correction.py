@@ -29,7 +29,10 @@ _SPARE_BYTES: Final = 16 << 20
 
 
 def keeps_places(written: Owner, asked: Owner, met: Collection[str]) -> bool:
-    """Return True if `asked` only renames members that were never met. The records hold lanes, not names."""
+    """Return True if `asked` only renames members that were never met.
+
+    That is safe, since the records name members by their lanes.
+    """
     fixed = {written.replica, *met}
     return (
         len(asked.members) == len(written.members)
@@ -40,7 +43,7 @@ def keeps_places(written: Owner, asked: Owner, met: Collection[str]) -> bool:
 
 
 def promised_nothing(written: Owner, asked: Owner, met: Collection[str]) -> bool:
-    """Return True if this replica, under the configuration as written, never voted and never acknowledged anything."""
+    """Return True if this replica never voted and never acknowledged anything under the `written` configuration."""
     return asked.replica == written.replica and not met and len(written.members) > 1
 
 

@@ -31,13 +31,16 @@ from epaxos.storage.wal import COPIES, PAGE_BYTES, Position, Records, Unapplied,
 LOG_FILE: Final = "log"
 """The name of the WAL's file, in the same directory as the files of LMDB."""
 GROUP_BYTES: Final = 1 << 23
-"""The records that one transaction takes. LMDB holds them in memory until it commits."""
+"""The size of the records that one transaction takes. LMDB holds them in memory until it commits."""
 _RECORD_BYTES: Final = 200
-"""The memory of a record besides its key and its value."""
+"""The memory that a record takes besides its key and its value."""
 
 
 class _Log:
-    """The `Content` of the WAL's file. A mapping would turn an unreadable sector into SIGBUS, without a message."""
+    """The `Content` of the WAL's file, read with `pread`.
+
+    With a memory map, an unreadable sector would kill the process by SIGBUS, without a message.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -65,7 +68,8 @@ class _Log:
         if any(part.start - PAGE_BYTES < at < part.stop for at in self.lost):
             return bytes(part.stop - part.start)
         data = b""
-        while (at := part.start + len(data)) < part.stop:  # a read stops short before a bad sector, and the next fails
+        # Read until all is there. A read that meets a bad sector returns less, and only the next read fails.
+        while (at := part.start + len(data)) < part.stop:
             if not (more := system.pread(self._fd, part.stop - at, at)):
                 raise OSError("the write-ahead log has shrunk while it was read")
             data += more
@@ -73,10 +77,14 @@ class _Log:
 
 
 def _check_lost(file: Path, data: _Log, position: Position) -> None:
-    """Raise StorageError if read errors may hide both copies of a batch. The newest would pass for a torn write."""
+    """Raise StorageError if read errors may hide both copies of a write batch.
+
+    If that were the newest batch, its loss would otherwise be taken for a torn write.
+    """
     data.find_lost()
     found = [batch.sequence for batch in write_batches(data, position.incarnation_id)]
-    if len(data.lost) >= (COPIES if len(set(found)) < len(found) else 1):  # up to 0.4.0 a WAL has single copies
+    # A WAL of release 0.4.0 or earlier has one copy of each batch.
+    if len(data.lost) >= (COPIES if len(set(found)) < len(found) else 1):
         raise StorageError(
             f"{file}: the disk cannot read {len(data.lost)} of its pages (EIO), so a write batch may be gone. If the "
             f"error stays, {LOST}"
@@ -85,7 +93,7 @@ def _check_lost(file: Path, data: _Log, position: Position) -> None:
 
 @contextmanager
 def _reading(path: Path, framed: bytes | None, counted: int) -> Iterator[Unapplied]:
-    """Give a block what `missing` returns, with the records still in the file."""
+    """Open the WAL while the block lasts, and yield the records that the table lacks. They are read on demand."""
     position = Position(0, counted) if framed is None else Position.decode(unframe(POSITION, framed))
     if not position.incarnation_id:
         yield Unapplied(iter(()), iter(()), position.applied)
@@ -134,7 +142,7 @@ def recover(path: Path, env: lmdb.Environment) -> int:
 
 
 def commit_all(env: lmdb.Environment, records: Records) -> None:
-    """Commit records of which none may be refused: the map grows as far as they need it. Raises lmdb.Error."""
+    """Commit records that must not be refused for lack of space: grow the map as needed. Raises lmdb.Error."""
     while True:
         try:
             return commit(env, records)

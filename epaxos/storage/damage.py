@@ -1,7 +1,7 @@
 """The errors for stored records that a replica cannot use. Each says what is wrong, and then what to do.
 
-The engine, the protocols and the store raise them when they read their records. Garbage is read only for
-its keys, so `scan_garbage` goes past damage.
+The engine, the protocols and the store raise them when they read their records. Records that are to be deleted are read
+only for their keys, so `scan_garbage` goes past damage.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class SpoiledRecord(StorageError):
 
     key = b""
     hidden_bytes = 0
-    """The length of the prefix of `key` that the view which was scanned does not show."""
+    """If the scan went through a view that hides a prefix of each key: the length of that prefix in `key`."""
 
 
 class CorruptPart(SpoiledRecord):
@@ -35,7 +35,7 @@ class CorruptPart(SpoiledRecord):
 class CorruptKey(SpoiledRecord):
     """The key of a record is damaged. LMDB orders its pages by keys, so a read may miss that record, or those near it.
 
-    `key` is the key that was asked for, or in a scan the one under which the record was written.
+    `key` is the key that was asked for. In a scan, it is the key under which the record was written.
     """
 
 
@@ -58,7 +58,7 @@ def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[by
     """Yield the key and the size of each record in a range, also if its value is damaged. Raises CorruptKey.
 
     The write-ahead log may have replaced or deleted a damaged record of the table, and may hold newer keys just before
-    it, which the failed scan has not reached. So both are looked up again.
+    it, which the failed scan has not reached. So the damaged key and the keys before it are looked up again.
     """
     while first < last:
         try:

@@ -6,7 +6,7 @@ every store passes.
 
 1. `write` returns at once. The batch becomes durable later, whole or not at all, after every batch before it.
 2. `durable` is the sequence number (`write_seq`) of the newest batch that would survive a power cut. It only grows.
-3. `get` and `scan` show the records of durable batches. They may show those of later ones too.
+3. `get` and `scan` show the records of durable batches. They may show those of later batches too.
 4. A store that cannot write stops for good: `durable` never moves again, and `failure` says why. If only free space is
    missing, it may wait for some instead.
 
@@ -183,9 +183,9 @@ class Mounted(NamedTuple):
     peer_records: PeerRecords
     """The records of the peers that were met with this volume."""
     owner: Owner
-    """The owner as it is stored, which overrides the one that was asked for."""
+    """The owner as it is stored. It overrides the owner that was passed to `Volume.open`."""
     scratch: str | None = None
-    """The directory for large nameless files, or None for that of the system."""
+    """The directory for large temporary files, or None for the system's temporary directory."""
 
 
 class Volume(Interface):

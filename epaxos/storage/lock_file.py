@@ -1,4 +1,4 @@
-"""Opens LMDB for writing, with its lock file in memory if the file system copies writes.
+"""Opens LMDB for writing. On a copy-on-write file system, LMDB's lock file is put in memory.
 
 Every transaction, even a read, writes to LMDB's lock file through a memory map. On btrfs that write needs free space,
 and without any the process gets SIGBUS. The lock file cannot be left out: it keeps the pages of a reader, such as the

@@ -113,7 +113,7 @@ class MemoryDisk(Store):
 
     @property
     def used_bytes(self) -> int:
-        """The size of the durable records: keys, values and their checksums. As on a real disk, none is checked."""
+        """The size of the durable records: keys, values and their checksums. Damaged records count too."""
         records = self._stages.scan(((key, self._table[key]) for key in self._keys), b"", END_OF_KEYS)
         return sum(len(key) + CHECKSUM_BYTES + len(value) for key, value in records)
 
@@ -179,9 +179,10 @@ class MemoryDisk(Store):
         self._begin(lacking.newest)
 
     def _tear(self, placed: Placed, number: int) -> None:
-        """Write a part of a lost write batch to the WAL: of each copy nothing, its beginning, its end, or all.
+        """Write a part of a lost write batch to the WAL: of each copy nothing, only its start, only the rest, or all.
 
-        `number` is its position among the lost batches. The first is never whole, so a whole one always follows a gap.
+        `number` is the batch's position among the lost batches. The first lost batch is never written whole, so a whole
+        one always follows a gap.
         """
         data = placed.data[: len(placed.data) // COPIES]
         kind = (placed.sequence + number) % (4 if number else 3)

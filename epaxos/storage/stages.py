@@ -97,9 +97,9 @@ class Stages:
         self._applied = applied
         """The sequence number of the newest write batch that the table has."""
         self._held: deque[tuple[int, WriteBatch]] = deque()
-        """The write batches that have no place in the WAL yet, each after its sequence number, oldest first."""
+        """The write batches that have no place in the WAL yet, as (sequence number, batch), oldest first."""
         self._placed: deque[tuple[int, WriteBatch]] = deque()
-        """The write batches that have a place in the WAL but are not durable yet, in the same form."""
+        """The write batches that have a place in the WAL but are not durable yet, as (sequence number, batch)."""
         self._recent = Memtable()
         """The durable records that have not been handed to the table yet."""
         self._taking = Memtable()
