@@ -5,7 +5,7 @@ announces the number and the hash of its newest one. From those, a snapshot of t
 
 - *confirmed* once a majority has it, or a later one. It may then replace the log, here and at a peer;
 - *agreed* once a majority has reported the same hash;
-- *disputed* while a voter has reported another hash, and no majority this one.
+- *disputed* while a voter has reported another hash, and no majority has reported this replica's hash.
 
 `Checkpoints` passes in the announcements, and `Snapshots` stores the results.
 """
@@ -41,7 +41,7 @@ class Agreement:
         self.copies = SnapshotCopies(self._me, self._n)
 
     def on_held(self, replica: PeerId, held: Kept) -> bool:
-        """Record an announcement. Return whether it is of this replica or of a present voter."""
+        """Record an announcement. Return True if it comes from this replica or from a present voter."""
         self._held[replica] = max(self._held.get(replica, 0), held.number)
         if replica != self._peers.me and replica not in self._peers.lanes:
             return False
@@ -53,7 +53,7 @@ class Agreement:
         return [peer for peer, held in sorted(self._held.items()) if held >= number and peer != self._peers.me]
 
     def compare(self, *, is_withdrawal: bool) -> None:
-        """Store how this replica's hashes compare with the voters'. Only a majority or a reset ends a dispute.
+        """Store how this replica's hashes compare with those of the voters. Only a majority or a reset ends a dispute.
 
         Say that A and B have reported different hashes, and A restarts. Until B announces again, A knows of no other
         hash. That must not make its snapshot count as undisputed. `is_withdrawal` says that a voter's state was reset:
@@ -85,7 +85,10 @@ class Agreement:
 
     @property
     def held(self) -> int:
-        """The newest checkpoint whose snapshot `confirmed` would return, or 0. Asking changes nothing."""
+        """The number of the checkpoint whose snapshot `confirmed` would return, or 0.
+
+        Unlike `confirmed`, this stores nothing.
+        """
         manifests = self._snapshots.manifests
         held = (each for each in manifests if self._snapshots.check_of(each).is_confirmed or self._is_held(each))
         return max((each.number for each in held), default=0)
@@ -101,8 +104,8 @@ class Agreement:
         Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. A voter that
         installs the snapshot may go on to vote there, without its votes on the instances in it (S58).
 
-        A disputed snapshot needs all of those voters. One that was down must compute the state from the log, and so
-        break the tie. If it copied the damaged state instead, that would have a majority.
+        A disputed snapshot needs all of those voters. A voter that was down must compute the state from the log, and so
+        break the tie. If it copied the damaged state instead, that state would have a majority.
         """
         if self._epoch_log.is_present(manifest.positions[-1]):
             return manifest.number <= self.copies.common()
@@ -115,11 +118,13 @@ class Agreement:
         """Return the newest snapshot that a majority holds once this voter has a copy, or else the confirmed one.
 
         Say that only A has snapshot 7, B is down, and C runs a release that cannot execute a call before it. C takes no
-        snapshot of its own, so a majority would never come. With C's copy there is one. That is safe, since C drops its
-        votes in the very write that gives it the state, and so every recovery still meets a replica with the state
-        (S58). A disputed snapshot is not handed out so: if it is the damaged one, the copy would give it a majority.
+        snapshot of its own, so a majority would never come. With C's copy there is a majority. That is safe, since C
+        drops its votes in the very write that gives it the state, and so every recovery still meets a replica with the
+        state (S58). A disputed snapshot is not handed out in this way: if it is the damaged one, the copy would give it
+        a majority.
         """
-        # Only a voter of the snapshot's own epoch adds to its majority. A lane is a position among the present voters.
+        # Only a voter of the snapshot's own epoch adds to its majority. `lanes` has the present voters, so the snapshot
+        # must be of the present epoch.
         manifest = self._snapshots.manifest
         lane = self._peers.lanes.get(peer)
         if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
@@ -135,8 +140,8 @@ class Agreement:
     def agreed(self) -> SnapshotManifest | None:
         """Return the confirmed snapshot if a majority has reported its hash.
 
-        A learner copies no other. Say that A's state is damaged, and the learner D copies it. After D's promotion, A
-        and D could be a majority for the wrong hash, and a healthy replica would stop as diverged.
+        A learner copies only such a snapshot. Say that A's state is damaged, and the learner D copies it. After D's
+        promotion, A and D could be a majority for the wrong hash, and a healthy replica would stop as diverged.
         """
         manifest = self.confirmed()
         if manifest is None:

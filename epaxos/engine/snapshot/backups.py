@@ -32,7 +32,10 @@ from epaxos.protocols.interface import NEVER
 
 
 class BackupRange(NamedTuple):
-    """The content of a backup. Unless it is stale, it has every write that was acknowledged before the backup began."""
+    """The content of a backup.
+
+    Unless the backup is stale, it has every write that was acknowledged before it began.
+    """
 
     configuration: Configuration
     cluster_version: int
@@ -62,14 +65,14 @@ class BeginBackup(Submit):
     """An input: a Barrier. Where it executes, the engine pins the content of a backup for `owner`."""
 
     owner: PeerId
-    """The id under which the pins are held. No peer has it."""
+    """The id under which the pins are held. It is not the id of any peer."""
     pinned: Callable[[BackupRange], None]
     """Called before the reply, with the content that is pinned."""
 
 
 @dataclass(frozen=True, slots=True)
 class MeasureAge:
-    """An input: a stale backup will record the age of the state, so the probes of `engine/freshness.py` must run."""
+    """An input: a stale backup will record the age of the state, so freshness reads must run (`freshness.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,14 +80,14 @@ class BeginStaleBackup:
     """An input: pin the state as it is now, without a Barrier. The fields are those of `BeginBackup`."""
 
     waiter: Waiter
-    """It only learns of a failure."""
+    """The waiter is called only if the backup fails."""
     owner: PeerId
     pinned: Callable[[BackupRange], None]
 
 
 @dataclass(frozen=True, slots=True)
 class BeginMemoryBackup:
-    """An input: freeze the state in memory. `Pin` renews that, and `Unpin` ends it, as for any backup of `owner`."""
+    """An input: freeze the state in memory for a backup. As for any backup, `Pin` renews it and `Unpin` ends it."""
 
     owner: PeerId
     frozen: Callable[[MemoryCopy, BackupRange], None]
@@ -108,7 +111,7 @@ class Unpin:
 
 
 class Backups(Sleeper):
-    """Handles the inputs that pin and unpin. `now_us` returns the monotonic time of the present turn."""
+    """Handles the inputs that begin, renew and end backups. `now_us` returns the monotonic time of the present turn."""
 
     def __init__(
         self, epoch_log: EpochLog, applier: Applier, checkpoints: Checkpoints, now_us: Callable[[], int]
@@ -134,7 +137,7 @@ class Backups(Sleeper):
         item.pinned(content)
 
     def begin_from_memory(self, item: BeginMemoryBackup) -> None:
-        """Freeze the state as it is. It has only commands that have executed, and so are decided."""
+        """Freeze the state as it is now. That needs no Barrier: every command in it has executed, and so is decided."""
         checkpoints = self._checkpoints
         applier = self._applier
         if not checkpoints.has_state:
@@ -146,7 +149,7 @@ class Backups(Sleeper):
         self.end_from_memory("another backup from memory has begun at this replica")
         try:
             frozen = applier.freeze(is_backup=True)
-        except Exception as error:  # noqa: BLE001  # from the code of the user: this may be the last replica that runs
+        except Exception as error:  # noqa: BLE001  # from user code; this may be the last replica, so do not stop
             item.refused(unsaved(error))
             return
         position = CheckpointPosition(checkpoints.number + 1, 0, 0, 0, 0, applier.newest_ms)
@@ -159,7 +162,10 @@ class Backups(Sleeper):
         item.frozen(checkpoints.memory_copy, self._choose()._replace(is_disputed=is_disputed, loss=frozen.loss))
 
     def end_from_memory(self, why: str = "its client was silent for a minute: take the backup again") -> None:
-        """End the backup from memory, if there is one. Call it at `wake_us`: the view costs memory with each write."""
+        """End the backup from memory, if there is one.
+
+        Call this at `wake_us` too, since the frozen view takes more memory with each write.
+        """
         self._checkpoints.end_memory_copy(why)
         self._memory_owner = None
         self.wake_us = NEVER
@@ -198,9 +204,9 @@ class Backups(Sleeper):
     def _snapshot(self) -> tuple[SnapshotManifest | None, bool]:
         """Return the snapshot to begin with, and whether it is disputed.
 
-        Say that A and B report different hashes for it, and C is down. This replica's copy may be the damaged one, and
-        a restore would give the damage to every replica. So the backup takes the whole log instead, unless that is
-        compacted.
+        Say that A and B report different hashes for the snapshot, and C is down. This replica's copy may be the damaged
+        one, and a restore would give the damage to every replica. So the backup takes the whole log instead, unless the
+        log is compacted.
         """
         checkpoints = self._checkpoints
         snapshot_manifest = checkpoints.agreement.confirmed()

@@ -1,4 +1,4 @@
-"""The stored checks of a replica's peers on its snapshots: whether enough voters hold one, and with the same state.
+"""Stores what the peers have shown of this replica's snapshots: whether enough voters hold one, and with its hash.
 
 Say that A has heard B's announcement of the same snapshot, and then B dies and A restarts. Without a record, A could
 not know that a majority had that state, and would offer it to no new replica, not even to the one that is to replace B.
@@ -6,7 +6,7 @@ not know that a majority had that state, and would offer it to no new replica, n
 Earlier releases ignore the record, and may replace the snapshots meanwhile. So each row names its snapshot by
 checkpoint and hash.
 
-`Checkpoints` reaches the checks, and `Snapshots` stores them.
+`Agreement` computes the checks, and `Snapshots` stores them.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class Comparison(IntEnum):
     """The result of comparing the hash of a snapshot with those of the voters."""
 
     OPEN = 0
-    """No voter has reported another hash, and no majority this one."""
+    """No voter has reported another hash, and no majority has reported this hash."""
     DISPUTED = 1
-    """A voter has reported another hash, and no majority this one."""
+    """A voter has reported another hash, and no majority has reported this hash."""
     AGREED = 2
     """A majority has reported this hash."""
     DIVERGED = 3
@@ -45,10 +45,11 @@ class SnapshotCheck(NamedTuple):
     """The check of one snapshot."""
 
     is_confirmed: bool = False
-    """True once a majority of the voters of its epoch has held it, or a later one. It may then replace the log."""
+    """True once a majority of the voters of the snapshot's epoch has held this snapshot or a later one. The snapshot
+    may then replace the log."""
     comparison: Comparison = Comparison.OPEN
     is_untried: bool = False
-    """True if newer code at a peer has written it, and no code here has loaded it yet (`formats.py`)."""
+    """True if the snapshot was written by newer code at a peer, and no code here has loaded it yet (`formats.py`)."""
 
 
 SnapshotChecks = Mapping[tuple[int, int], SnapshotCheck]
@@ -62,7 +63,7 @@ def checks_record(checks: SnapshotChecks) -> bytes:
 
 
 def read_checks(record: bytes | None) -> SnapshotChecks:
-    """Return the checks in a record, or none without one. Raises StorageError if a newer release has written it."""
+    """Return the checks in a record, if there is one. Raises StorageError if a newer release has written it."""
     if record is None:
         return {}
     version, *rows = cbor2.loads(record)

@@ -33,9 +33,10 @@ def version_of(held: Kept) -> int:
 
 
 class SnapshotCopies:
-    """The snapshots that the voters of one epoch have announced, by *lane*: a voter's position among them.
+    """The snapshots that the voters of one epoch have announced, by lane.
 
-    A learner is `None`. It compares its hash with the voters', but adds to no majority.
+    If this replica is a learner, `None` stands for its lane. It compares its hash with the voters', but adds to no
+    majority.
     """
 
     def __init__(self, me: ReplicaId | None, n: int) -> None:
@@ -52,8 +53,8 @@ class SnapshotCopies:
         self.compacted = [0] * n
         """For each replica, the checkpoint up to which it has compacted the log.
 
-        A peer that lacks commands before this checkpoint fetches a snapshot. It may fall: release 0.5.0 also names a
-        part of its log that is damaged, until that is repaired.
+        A peer that lacks commands before this checkpoint fetches a snapshot. The number may fall: release 0.5.0 also
+        reports a damaged part of its log as compacted, until that part is repaired.
         """
         self.versions = [0] * n
         """For each replica, the `SnapshotManifest.version` of its newest snapshot."""
@@ -91,7 +92,7 @@ class SnapshotCopies:
         return sum(self._votes(number)[1])
 
     def dissenters(self) -> list[ReplicaId]:
-        """Return the voters whose state was not this replica's at the last checkpoint where the two were compared."""
+        """Return the voters whose state differed from this replica's when the two were last compared."""
         differs: dict[ReplicaId, bool] = {}
         for _, digests in sorted(self._digests.items()):
             if (own := digests.get(self._me)) is not None:

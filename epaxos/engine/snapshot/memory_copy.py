@@ -24,7 +24,7 @@ class MemoryCopy:
         self._cutting: Cutting | None = cutting
         self._why_ended = ""
         self.manifest: SnapshotManifest = cutting.manifest
-        """It has its size and hash once `parts` has ended."""
+        """The manifest of the copy. Its size and hash are set once `parts` has ended."""
 
     @property
     def is_ready(self) -> bool:
@@ -45,7 +45,7 @@ class MemoryCopy:
                 self.manifest = cutting.finished()
             else:
                 cutting.count(part)
-        except Exception as error:  # noqa: BLE001  # from the code of the user: this may be the last replica that runs
+        except Exception as error:  # noqa: BLE001  # from user code; this may be the last replica, so do not stop
             self.end(unsaved(error))
             raise Refused(self._why_ended) from None
         return part
@@ -57,5 +57,5 @@ class MemoryCopy:
 
 
 def unsaved(error: Exception) -> str:
-    """Return the reason for which a state is not saved, if the machine has raised this."""
+    """Return the text that says why a state was not saved, for an error that the machine has raised."""
     return f"the state machine cannot be saved: {error!r}"

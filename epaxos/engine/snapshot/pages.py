@@ -1,8 +1,9 @@
 """Pages: the form in which the history of a plain log travels with a snapshot, and is stored by its receiver.
 
 A *page* has consecutive batches that follow one checkpoint, as CBOR [[batch, [void place, …]], …]. It is cut into
-parts, each of which begins with `_HEAD`. So a part says where it stands, and the receiver builds its index from the
-parts as they arrive. The first page and the last are empty. They name the checkpoints between which nothing is missing.
+parts, each of which begins with `_HEAD`. So each part names its own place in the history, and the receiver builds its
+index from the parts as they arrive. The first page and the last are empty. They name the checkpoints between which
+nothing is missing.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from epaxos.packing import count_commands
 from epaxos.storage.damage import SpoiledRecord, damaged
 
 _HEAD: Final = struct.Struct("<QQQII")
-"""The page's `Mark` without its part, the number of this part in the page, and the number of the page's parts."""
+"""The head of a part: the first three fields of its page's `Mark`, the number of this part within the page, and the
+number of parts in the page."""
 
 
 class Mark(NamedTuple):
@@ -34,7 +36,7 @@ class Mark(NamedTuple):
     checkpoint: int
     commands: int = 0
     size_bytes: int = 0
-    """As `Applier.logged_bytes` counts them."""
+    """The size of the log before the page, as `Applier.logged_bytes` counts it."""
     part: int = 0
 
 
@@ -43,7 +45,7 @@ def cut(
 ) -> tuple[list[bytes], Mark]:
     """Return the parts of a page for each checkpoint of these batches, and the place after them.
 
-    `sizes` has the source's `Mark.size_bytes` for its checkpoints. They count its Nops too, which no page has.
+    `sizes` has the source's `Mark.size_bytes` at each checkpoint. Those sizes also count NOPs, which no page has.
     """
     parts: list[bytes] = []
     for checkpoint, some in groupby(batches, lambda each: each.checkpoint):
@@ -88,7 +90,8 @@ class Pages(NamedTuple):
     """Stored pages. Their commands have the cursors that precede those of the replica's own log."""
 
     marks: Sequence[Mark]
-    """The first page after some of the checkpoints. The others are found by the heads of the parts."""
+    """The marks of the first pages after some of the checkpoints. The other checkpoints are found by a search in the
+    heads of the parts."""
     part: Callable[[int], bytes]
     end: int
     """The cursor of the last command."""
@@ -109,13 +112,16 @@ class Pages(NamedTuple):
         return self.marks[-1]
 
     def _last_part(self, commands: int) -> int:
-        """Return the last part of the page that has the command after this many, or an earlier one if it is damaged."""
+        """Return the last part of the page that holds the next command after the first `commands`.
+
+        If that page is damaged, return an earlier part.
+        """
         at = bisect_right(self.marks, commands, key=lambda each: each.commands)
         numbers = range(self.marks[at - 1].part, self.marks[at].part)
         return numbers[max(0, bisect_right(numbers, commands, key=lambda each: self._intact_head(each).commands) - 1)]
 
     def next_page(self, after: int) -> int:
-        """Return the first cursor above this one at which a page with an intact part begins, or else `end`."""
+        """Return the first cursor above `after` at which a page with an intact part begins, or else `end`."""
         return self.cursor_at(self._intact_head(self._last_part(after - self.cursor_at(0)) + 1).commands)
 
     def cursor_of(self, checkpoint: int) -> int:
@@ -148,6 +154,8 @@ class Pages(NamedTuple):
         for data, voids in cbor2.loads(page):
             yield LoggedBatch(checkpoint, cursor, Batch(data), frozenset(voids))
             cursor += count_commands(data, HEADER.size)
-        if cursor <= after:  # the search has passed over the page of that command
+        # The page ends before the wanted command. So `_last_part` has skipped the right page, because that is damaged.
+        # Reading the next part raises SpoiledRecord, which names the damaged record.
+        if cursor <= after:
             self.part(last + 1)
             raise damaged(f"the fetched history lacks the command after cursor {after}")

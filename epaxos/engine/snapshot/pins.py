@@ -3,8 +3,8 @@
 Say that C needs ten minutes to fetch the snapshot of checkpoint 7 from A, while A takes a checkpoint every minute.
 Without pins, A would delete that snapshot and the log after it, and C would start over for ever.
 
-`Checkpoints` has one `Pins` for each of the two. A pin is held in memory only, and expires unless it is renewed, so a
-dead peer cannot hold back compaction.
+`Retention` has one `Pins` for snapshots, and one for the log. A pin is held in memory only, and expires unless it is
+renewed, so a dead peer cannot hold back compaction.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Pins:
             self._held[peer] = max(held, number), until_us
 
     def release(self, peer: PeerId, number: int) -> None:
-        """End the pin of `peer` if it is for this checkpoint or an earlier one. A later one is still in use."""
+        """End the pin of `peer` if it is for checkpoint `number` or an earlier one. A later pin is still in use."""
         if peer in self._held and self._held[peer][0] <= number:
             del self._held[peer]
 

@@ -1,9 +1,10 @@
 """The schedule of checkpoints: when this replica proposes one, so that all take a snapshot and can compact the log.
 
-One is due when the log has grown by `limits.checkpoint_bytes` since the last, or by the size of the last snapshot if
-that is more. So a state of 10 GB is not written again for every 32 MB of commands. Large commands get a longer
-interval, since a restart replays them faster. The key-value machine also gets one by time: soon after half of its keys
-have gone, and `OLDEST_US` after any command that no snapshot has, so that deleted values leave the disk.
+A checkpoint is due when the log has grown by `limits.checkpoint_bytes` since the last checkpoint, or by the size of the
+last snapshot if that is more. So a state of 10 GB is not written again for every 32 MB of commands. Large commands get
+a longer interval, since a restart replays them faster. The key-value machine also gets a checkpoint by time: soon after
+half of its keys have gone, and `OLDEST_US` after any command that no snapshot has, so that deleted values leave the
+disk.
 
 All replicas see the log grow alike. If A, B and C proposed at the same size, they would cause three checkpoints at
 once. So they take turns: A is first for one checkpoint and B for the next, and the others wait for more growth. If A is
@@ -33,13 +34,13 @@ LARGE_INTERVAL_BYTES: Final = 1 << 27
 """The bound on that longer interval, and so on the replay. An operator who lowers `limits.checkpoint_bytes` below its
 default asks for a short log, and gets no longer interval."""
 STALE_SHARE: Final = 8
-"""A peer gets a new snapshot if the log after the last exceeds 1/STALE_SHARE of it, and `checkpoint_bytes`. Writing one
-is then faster than sending and executing that log."""
+"""A peer that fetches gets a new snapshot if the log after the last snapshot exceeds both `checkpoint_bytes` and
+1/STALE_SHARE of that snapshot. Writing a new one is then faster than sending and executing that log."""
 OLDEST_US: Final = 3_600_000_000
 """A checkpoint follows this long after a command of the key-value machine, however little the log has grown."""
 SOON_US: Final = 2_000_000
-"""The wait for a checkpoint after half of the keys have gone. Each replica before this one in the rotation adds as
-much, here and to `OLDEST_US`."""
+"""The wait for a checkpoint after half of the keys have gone. Each replica that comes before this one in the rotation
+adds another `SOON_US`, both to this wait and to `OLDEST_US`."""
 RETRY_US: Final = 60_000_000
 """A checkpoint that was due by time is proposed again if none has executed after this long."""
 
@@ -52,9 +53,10 @@ def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: boo
 
 
 class Schedule(Sleeper):
-    """Decides when this replica proposes a checkpoint. At `wake_us` one is due by time.
+    """Decides when this replica proposes a checkpoint. At `wake_us`, a checkpoint is due by time.
 
-    Only a new snapshot resets that time: a checkpoint that gets none here removes nothing from the disk.
+    Only a new snapshot resets that time. A checkpoint for which this replica writes no snapshot removes nothing from
+    its disk.
     """
 
     def __init__(
@@ -67,7 +69,10 @@ class Schedule(Sleeper):
         lags: Callable[[], bool],
         needs_snapshot: Callable[[], bool],
     ) -> None:
-        """A replica that `lags` has a peer's checkpoint still to execute. One that `needs_snapshot` can write none."""
+        """`lags` tells whether a peer's checkpoint has yet to execute here.
+
+        `needs_snapshot` tells whether this replica must fetch a snapshot, and so can write none itself.
+        """
         self._limits = limits
         self._applier = applier
         self._snapshots = snapshots
@@ -114,8 +119,8 @@ class Schedule(Sleeper):
             return False
         interval = self._interval_bytes()
         due_bytes = since_bytes + interval
-        # A proposal of this replica that has not executed was lost, or is under way. It is repeated after a whole
-        # interval, and this replica has already waited for its turn.
+        # If this replica's last proposal has not executed, it was lost or is under way. It is repeated after a whole
+        # interval, without another wait for this replica's turn in the rotation.
         if not self._proposed_bytes:
             due_bytes += self._rank * interval // RANKS
         # A replica that lags is about to execute a peer's checkpoint. Its own would be a needless second one.
@@ -138,10 +143,10 @@ class Schedule(Sleeper):
     def watch(self, now_us: int) -> None:
         """Set the time of the next checkpoint, by the commands that have executed since the last snapshot.
 
-        Say that a million keys expire. That adds little to the log, so by its growth alone the snapshot would keep
-        them on the disk for ever. Each such checkpoint halves the number to compare with, so keys that come and go
-        cause only a few. A snapshot below `checkpoint_bytes` frees too little to be worth one, and a checkpoint that is
-        already proposed does the same work.
+        Say that a million keys expire. That adds little to the log, so by its growth alone the snapshot would keep them
+        on the disk for ever. Each such checkpoint halves the number to compare with, so keys that come and go cause
+        only a few. A snapshot below `checkpoint_bytes` frees too little to be worth a checkpoint, and a checkpoint that
+        is already proposed does the same work.
         """
         keys = self._applier.count_keys()
         if keys is None:
@@ -153,7 +158,7 @@ class Schedule(Sleeper):
             self.wake_us = now_us + OLDEST_US + self._rank * SOON_US
 
     def _end_wait(self, now_us: int) -> None:
-        """Want the checkpoint whose time has come. It waits while it would get no snapshot here."""
+        """Ask for the checkpoint that is due by time. Postpone it while this replica could write no snapshot for it."""
         if self._snapshots.is_busy or self._needs_snapshot():
             self.wake_us = now_us + SOON_US
         elif self._is_saved:
@@ -171,9 +176,10 @@ class Schedule(Sleeper):
         return interval_bytes(self._limits.checkpoint_bytes, manifest.size_bytes, are_large=are_large)
 
     def refresh(self, manifest: SnapshotManifest) -> bool:
-        """Have a snapshot replaced if the log after it is long. Return whether a newer one is to be expected.
+        """Ask for a new snapshot if much log follows this one. Return whether a newer snapshot is to be expected.
 
-        While a snapshot is being written, or two exist (`is_busy`), a checkpoint might get none, so none is wanted.
+        While a snapshot is being written, or two exist (`is_busy`), a checkpoint might get no snapshot, so no
+        checkpoint is asked for.
         """
         after_bytes = self._applier.logged_bytes - manifest.positions[-1].logged_bytes
         if after_bytes <= max(self._limits.checkpoint_bytes, manifest.size_bytes // STALE_SHARE):

@@ -22,9 +22,10 @@ IDLE_STEPS: Final = 16
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
 UNTHROTTLED_FACTOR: Final = 4
-"""The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot. Slower commands are the price."""
+"""The factor by which `UNSYNCED_BYTES` grows while a peer waits for the snapshot. Commands are slower meanwhile."""
 LEAD: Final = 2
-"""Bytes of snapshot for each byte of log, after a grace of a quarter of `limits.checkpoint_bytes`.
+"""The bytes of snapshot to write for each byte by which the log grows. The first quarter of `limits.checkpoint_bytes`
+of growth is a *grace*, and does not count.
 
 So the log grows by at most the grace and half the state while a snapshot is written. Without the grace, all replicas
 would write a small state in one burst under a heavy load.
@@ -42,7 +43,8 @@ class Pace(Sleeper):
         self.unthrottled_until_us = 0
         """The time until which a peer or a restore waits for the snapshot, which is then written at disk speed."""
         self.is_fast = False
-        """True if the last step was at disk speed, so that its records wait for no others."""
+        """True if the last step was at disk speed. Its records are then written at once, and wait for no other
+        records."""
         self._step_bytes = limits.snapshot_step_bytes
         self._grace_bytes = limits.checkpoint_bytes // 4
         self._active_us = 0
@@ -71,15 +73,16 @@ class Pace(Sleeper):
         size_bytes = 0
         scale = UNTHROTTLED_FACTOR if now_us < self.unthrottled_until_us else 1
         if unsynced_bytes >= scale * UNSYNCED_BYTES:
-            self.wake_us = NEVER  # the sync brings the next turn
+            self.wake_us = NEVER  # the next sync causes a turn
         elif self.wake_us == NEVER or self.wake_us <= now_us:
             size_bytes = self._step_bytes * (IDLE_STEPS if self.is_fast else 1)
             self.wake_us = now_us + (1 if self.is_fast else STEP_US)
-        # `_owed_bytes` are written even while steps wait, or the log would outrun the snapshot. A turn pays at most
-        # twice what it has added: the debt shrinks, and a small command never waits for a large step.
+        # `_owed_bytes` are written even while steps wait, or the log would outrun the snapshot. A turn writes at most
+        # twice what its own commands have added to `_owed_bytes`. So the debt shrinks, and a small command never waits
+        # for a large step.
         size_bytes = max(size_bytes, min(self._owed_bytes, 2 * LEAD * grown_bytes))
         return min(size_bytes, max(self._step_bytes, TURN_BYTES_MAX))
 
     def wrote(self, size_bytes: int) -> None:
-        """Count a step, which ends with a piece and may exceed the allowance."""
+        """Count the bytes of a step. A step ends only with a whole piece, so it may exceed its allowance."""
         self._owed_bytes -= size_bytes
