@@ -33,9 +33,10 @@ class _Report:
     """The votes of one acceptor, whose messages may arrive in any order."""
 
     next: int
-    """The first slot that is not reported, or 0 if the report is complete."""
+    """The first slot that is not reported yet, or 0 if the report is complete."""
     early: dict[int, tuple[int, bool]] = field(default_factory=dict)
-    """The messages that overtook earlier ones: `Promise.first` -> (`next` after it, True if it pauses)."""
+    """The messages that overtook earlier ones, by `Promise.first`. Each value is the report's `next` after that
+    message, and whether the message `pauses`."""
     is_flowing: bool = False
     """True if the report has grown since the last request."""
 
@@ -54,14 +55,15 @@ class Elect(BallotElection):
         """The highest ballot that this replica has campaigned with, or has seen in a Prepare."""
         self._transfer = False
         self._retries = False
-        """True if the last preemption was answered without a pause."""
+        """True if this replica answered the last preemption with a new campaign at once, without backing off."""
         self._reports: dict[ReplicaId, _Report] = {}
         """The progress of each acceptor's report in the current campaign."""
         self._decrees = defaultdict[int, Decree](Decree)
         self._reported = 0
-        """How often the reports of this campaign have grown, by a Promise or a part of one: `Prepare.heard`."""
+        """How often the reports of this campaign have grown, by a Promise or a part of one. It is sent as
+        `Prepare.heard`."""
         self._progress = 0, 0
-        """The highest (`ballot`, `heard`) of a Prepare that was promised."""
+        """At the acceptor: the highest (`ballot`, `heard`) of any Prepare that it has promised."""
 
     # -- the proposer
 
@@ -87,7 +89,7 @@ class Elect(BallotElection):
         self._decrees = defaultdict(Decree)
 
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
-        """Ask again for the reports that have stalled. A report that still grows would only be sent twice.
+        """Ask again for the reports that have stalled. Asking for a report that still grows would only duplicate it.
 
         The other acceptors get a Prepare that asks for nothing. It shows progress, so that they do not campaign.
         """
@@ -108,7 +110,8 @@ class Elect(BallotElection):
         of slot 9, and that part is lost while the part for slot 10 arrives. Slot 9 would look empty, and get a NOP in
         place of an acknowledged write.
 
-        A long report comes in pages, so that it does not overflow the link. It `pauses` until the next request.
+        A long report comes in pages, so that it does not overflow the link. The last message of a page `pauses`, and
+        the proposer then asks for the next page.
         """
         if message.ballot != self._ballot or self._winning_seq:
             return
@@ -125,7 +128,10 @@ class Elect(BallotElection):
         self._count()
 
     def on_sending(self, peer: ReplicaId) -> None:
-        """Count the bytes of a large vote as progress. Any other proposer would have to collect it as well."""
+        """Count the arriving bytes of a large vote as progress of the campaign.
+
+        A new campaign would not help, since any other proposer would have to collect that vote as well.
+        """
         if self._reports[peer].next:
             self._go_on()
 
@@ -138,7 +144,7 @@ class Elect(BallotElection):
         self._since_us = self.state.now.mono_us
 
     def _count(self) -> None:
-        """Once an election quorum has reported, save its own promise. The campaign is won when that is durable.
+        """Once an election quorum has reported, save this replica's own promise. When that is durable, it has won.
 
         Only an election quorum is sure to include a voter of every chosen value. Say that five voters commit with two
         and elect with four. A and B have chosen a write. The majority C, D and E knows nothing of it, and would
@@ -152,8 +158,8 @@ class Elect(BallotElection):
     def wins(self) -> bool:
         """Return whether the campaign is won. If so, vote in the new ballot for every value that may be chosen.
 
-        That is the highest vote of each slot, including this replica's. A slot without any cannot be chosen. It gets a
-        NOP, since slots are decided in order and all later ones would wait for it.
+        That is the highest vote of each slot, including this replica's. In a slot without a vote, no value can have
+        been chosen. It gets a NOP, since slots are decided in order and all later ones would wait for it.
         """
         state = self.state
         decrees = self._decrees
@@ -171,7 +177,8 @@ class Elect(BallotElection):
         A leader tries again at once. Say that A has beaten C in an election, but D still has C's higher ballot as its
         promise, and refuses A. A's followers ignore other proposers, so a pause would only leave the clients waiting. A
         does so twice in a row only if a quorum has answered it in between (`confirmed`), or two such leaders could
-        preempt each other for ever. A leader that hands over (not `accepting`) would preempt its successor, and pauses.
+        preempt each other for ever. A leader that hands over (not `accepting`) would preempt its successor, so it backs
+        off.
         """
         state = self.state
         if state.role is Role.FOLLOWER or message.ballot <= max(self._ballot, state.term):
@@ -197,8 +204,8 @@ class Elect(BallotElection):
         If this replica campaigns with a higher ballot, it answers with its own Prepare, so that the peer gives way.
 
         While a leader is heard, a Prepare is ignored. Otherwise one replica with a broken link could depose a leader
-        that works. The exceptions are a higher ballot that the leader has asked for (`transfer`), and one of the leader
-        itself, which has then ceased to lead.
+        that works. The exceptions are a higher ballot that the leader has asked for (`transfer`), and a higher ballot
+        of the leader itself, which has then ceased to lead.
         """
         state = self.state
         ballot = message.ballot
@@ -215,11 +222,11 @@ class Elect(BallotElection):
             self.campaign(is_invited=False)
 
     def _lags(self, message: Prepare) -> bool:
-        """True if the proposer is far behind. Compacted votes cannot be reported, and it would take them for gaps.
+        """True if the proposer is too far behind to get a promise.
 
-        Say that the proposer asks from slot 5 on, and this replica has compacted up to 100. The proposer would fill 5
-        to 100 with NOPs, in place of acknowledged writes. So this replica promises nothing. It campaigns itself, unless
-        it has promised that ballot before.
+        Compacted votes cannot be reported, and the proposer would take them for gaps. Say that it asks from slot 5 on,
+        and this replica has compacted up to 100. The proposer would fill 5 to 100 with NOPs, in place of acknowledged
+        writes. So this replica promises nothing. It campaigns itself, unless it has promised that ballot before.
 
         The same goes for a proposer that lacks `proposer_lag_slots` chosen slots: clients would wait while it fetches
         and proposes them all again. That limit is only for speed, so it does not stop a hand-over.
@@ -247,8 +254,9 @@ class Elect(BallotElection):
                 self._report(peer, ballot, first)
         except SpoiledRecord:
             # A vote is damaged on this disk. Leaving it out would show a gap, so the report stays incomplete (DR3).
-            # This replica can still lead, since its own phase 1 reads no slot that it has executed. But it could send
-            # that value to no acceptor, so the proposer first gets the time to win with the reports of others.
+            # This replica can still lead, since its own phase 1 reads no slot that it has executed. But as a leader it
+            # could not send the damaged value to any acceptor. So it waits half a timeout, in which the proposer may
+            # win with the reports of others.
             self._shorten_timeout(self.state.election_us() // 2)
 
     def _report(self, peer: ReplicaId, ballot: int, first: int) -> None:

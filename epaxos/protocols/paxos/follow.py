@@ -36,7 +36,7 @@ class Follow:
         self._answer(peer, slot, message.round)
 
     def on_chosen(self, peer: ReplicaId, message: Chosen) -> None:
-        """Decide the chosen slots, and ask for those whose Accept was lost: the leader repeats none by itself.
+        """Decide the chosen slots, and ask for slots whose Accept was lost, since the leader repeats none unasked.
 
         Round 0 only announces a commit. A heartbeat has a round, and its answer shows that the leader still leads.
         """
@@ -56,6 +56,9 @@ class Follow:
         self.state.commit_upto(min(commit, self.state.log.matched))
 
     def _answer(self, peer: ReplicaId, slot: int, round_: int) -> None:
-        """Report the vote in `slot`, and up to where there is no gap. A vote says nothing about the slots before it."""
+        """Report the vote in `slot`, and the slot up to which there is no gap.
+
+        Both are needed, since a vote says nothing about the slots before it.
+        """
         state = self.state
         state.send((peer,), Accepted(ballot=state.term, slot=slot, upto=state.log.matched, round=round_))

@@ -23,12 +23,14 @@ class Lead(BallotLeadership):
     def __init__(self, state: State) -> None:
         super().__init__(state)
         self._decrees = defaultdict[int, Decree](Decree)
-        """The open slots that an acceptor has voted in after a gap. `Progress.match` stands for all other votes."""
+        """The open slots in which an acceptor has voted after a gap in its log. `Progress.match` covers all other
+        votes."""
 
     def _take_over(self) -> None:
-        """Propose the slots that phase 1 has found, to all acceptors: their votes of earlier ballots do not count.
+        """Propose the slots that phase 1 has found to all acceptors, since their votes of earlier ballots do not count.
 
-        The heartbeat names the new leader even if there is no such slot. Acceptors hold their batches until then.
+        The heartbeat names the new leader even if there is no such slot. Acceptors hold their batches until they know
+        the leader.
         """
         state = self.state
         self._decrees.clear()
@@ -54,8 +56,8 @@ class Lead(BallotLeadership):
         """Count votes of this ballot.
 
         A vote after a gap counts for its own slot only. Say that the Accept for slot 8 is lost, and B votes in slot 9.
-        `Progress.match` means "all slots up to here", so with 9 in it the leader would decide slot 8, which only it
-        has.
+        `Progress.match` means "all slots up to here", so with 9 in it the leader would decide slot 8, for which only it
+        has voted.
         """
         progress = self._on_reply(peer, message.round)
         if message.slot <= message.upto:
@@ -66,7 +68,7 @@ class Lead(BallotLeadership):
         self._pump(peer)  # the vote may have made room for more slots in flight
 
     def _committable(self) -> int:
-        """Go on past the slots that a quorum has without a gap, while the next slot has a quorum of its own.
+        """Extend the slots that a quorum has without a gap by each next slot that has a quorum of its own.
 
         Say that B has voted only in slot 1, and C only in slot 2. With the leader's votes both are chosen, and slot 2
         need not wait until a lost Accept is repeated.

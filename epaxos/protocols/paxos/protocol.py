@@ -50,7 +50,7 @@ class Paxos(LeaderProtocol):
         return text
 
     def status(self) -> Mapping[str, object]:
-        """Return the status. `known` leaves out votes of lower ballots, which stay until the log reaches them."""
+        """Return the status. `known` leaves out votes of lower ballots, which stay stored until they are replaced."""
         state = self.state
         sizes = {"commit_quorum": state.quorum, "election_quorum": state.election_quorum}
         return {**super().status(), "known": state.log.matched, **sizes}

@@ -1,8 +1,8 @@
 """The durable state of a Paxos acceptor: one promise for all slots, and its last vote in each slot.
 
-Both are on disk before they are sent or counted. Votes are never dropped, only replaced or compacted: any one may be
-all that the next proposer finds of a chosen value. A slot that is chosen keeps its vote as the log entry, so each batch
-is written once.
+Both are on disk before they are sent or counted. Votes are never dropped, only replaced or compacted: any single vote
+may be all that the next proposer finds of a chosen value. A slot that is chosen keeps its vote as the log entry, so
+each batch is written once.
 """
 
 from __future__ import annotations
@@ -36,11 +36,13 @@ class Slots(Entries):
         self.last = index
 
     def term(self, index: int) -> int:
-        """Return 0: a ballot says nothing about the slots before its vote."""
+        """Return 0. Unlike a term in Raft, the ballot of a vote says nothing about the slots before it."""
         return 0
 
     def contradicting(self, base: Base) -> range:
-        """Return no slots. A vote after a snapshot does not depend on the slots before it, and may be a chosen one."""
+        """Return no slots.
+
+        A vote after a snapshot does not depend on the slots before it, and may be for a chosen value."""
         return range(0)
 
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
@@ -72,7 +74,8 @@ class Slots(Entries):
     def votes(self, first: int) -> Iterator[tuple[int, Entry]]:
         """Yield (slot, vote) from `first` on, in order. A gap costs nothing, however long it is.
 
-        The scan lists damaged records too, and reading one raises an error. If skipped, it would pass for a gap.
+        The scan lists damaged records too, and reading such a record raises an error. If it were skipped, it would pass
+        for a gap.
         """
         stored = (int.from_bytes(key[1:], "big") for key, _ in scan_keys(self._view, entry_key(first), b"m"))
         for slot, _ in groupby(heapq.merge(stored, sorted(slot for slot in self._entries if slot >= first))):

@@ -21,7 +21,7 @@ from epaxos.protocols.leader.entries import Entry
 
 
 def may_promise(promised: Ballot, ballot: Ballot) -> bool:
-    """True if an acceptor that has promised one ballot may promise, or vote in, another."""
+    """True if an acceptor that has promised the ballot `promised` may promise `ballot`, or vote in it."""
     return ballot >= promised
 
 

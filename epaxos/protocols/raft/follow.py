@@ -14,10 +14,10 @@ from epaxos.protocols.raft.state import State
 def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Handle an entry or a heartbeat from the leader of this term.
 
-    An entry is taken only after the leader's predecessor, so the acknowledgement vouches for the whole log up to it.
-    An entry of another term at its index is replaced, or this replica would acknowledge one batch and execute another.
-    An equal one stays, with all later entries. Say that entries 8 and 9 are acknowledged, and a late copy of 8 arrives.
-    Cutting the log there would drop 9, which the leader has counted.
+    An entry is taken only after the leader's predecessor, so the acknowledgement vouches for the whole log up to it. An
+    entry of another term at its index is replaced, or this replica would acknowledge one batch and execute another. An
+    entry of the same term stays, with all later entries. Say that entries 8 and 9 are acknowledged, and a late copy of
+    8 arrives. Cutting the log there would drop 9, which the leader has counted.
 
     The acknowledgement waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being
     written. Say that the leader A counted B's copy and replied to its client, and a power cut took that copy. B and C
@@ -41,15 +41,15 @@ def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
 
 
 def refuse_term(state: State, peer: ReplicaId, message: AppendEntries) -> None:
-    """Refuse a message of an old term. The refusal deposes its sender."""
+    """Refuse a message of an old term. The refusal names the current term, and so deposes the sender."""
     state.send((peer,), _answer(state, message, ok=False, index=message.prev_index))
 
 
 def _refuse(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Refuse an entry whose predecessor is missing. The hint says how far the logs can agree at most (5.3).
 
-    It saves the leader a round trip for each entry that differs. If the predecessor is compacted here, the message is a
-    late copy. The hint is the last compacted entry then, which tells the leader nothing new.
+    The hint saves the leader a round trip for each entry that differs. If the predecessor is compacted here, the
+    message is a late copy. The hint is the last compacted entry then, which tells the leader nothing new.
     """
     hint = state.log.agreeing(message.prev_index, message.prev_term)
     hint_term = state.log.term(hint)

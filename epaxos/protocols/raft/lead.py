@@ -1,8 +1,9 @@
 """Raft's leader: its messages, and its rule for entries of old terms (Ongaro's dissertation, 3.5, 3.6.2).
 
 One AppendEntries carries one entry, which is a batch. If a link loses a message, the follower refuses the next one, a
-heartbeat at the latest, and says where to continue. The leader is then *probing*: it sends only heartbeats, until the
-follower agrees with the entry that they name. `leader/leadership.py` has the pipeline.
+heartbeat at the latest, and says where to continue. The leader is then *searching* for the point where the logs agree:
+it sends only heartbeats, until the follower agrees with the entry that they name. `leader/leadership.py` has the
+pipeline.
 
 AppendEntries does not wait for the leader's disk (`NOTHING`). The term was durable before the election, and the leader
 counts its own copy only once that is durable.
@@ -54,18 +55,20 @@ class Lead(Leadership):
         self._pump(peer)
 
     def _refused(self, peer: ReplicaId, progress: Progress, message: AppendOK) -> None:
-        """Go back to where the two logs can agree, and at least one entry, so that the search ends.
+        """Go back to where the two logs can agree, and by at least one entry, so that the search ends.
 
-        Say that entry 5 is lost, and the follower refuses 6 to 50 in turn. Only the first refusal starts a probe, and
-        after that only the probe's own refusal counts. Otherwise each would start the transfer anew. The refusal of an
-        entry that the follower has acknowledged since is late, and changes nothing either.
+        Say that entry 5 is lost, and the follower refuses 6 to 50 in turn. Only the first refusal starts a search, and
+        after that only a refusal of the entry that the search names counts. Otherwise each refusal would start the
+        transfer anew. The refusal of an entry that the follower has acknowledged since is late, and changes nothing
+        either.
         """
         log = self.state.log
         if log.holds(message.hint, message.hint_term):
             # The same index and term, so the logs are equal up to here. The answer waited for the follower's disk.
             progress.acknowledged(message.hint, self.state.now.mono_us)
-        held = max(progress.match, log.base)  # a follower that lacks what is before the log gets a snapshot
-        if message.index <= held or (progress.probing and message.index != progress.next - 1):
+        # The follower is known to have the log up to `held`, or else it gets a snapshot for the compacted part.
+        held = max(progress.match, log.base)
+        if message.index <= held or (progress.searching and message.index != progress.next - 1):
             return
         agreeing = min(log.agreeing(message.hint, message.hint_term), message.index - 1)
         progress.rewind(max(agreeing, held) + 1)

@@ -63,7 +63,10 @@ class State(Member):
         return self.log.term(self.commit) == self.term
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:
-        """Only a log with the last executed entry counts. Any other would not continue the state of this replica."""
+        """Return the state with the best log, among those that have this replica's last executed entry.
+
+        Any other log would not continue the state of this replica.
+        """
         states = [each for each in (self, *others) if each.log.holds(executed, self.log.term(executed))]
         return max(states, key=lambda state: (state.log.last_term, state.log.last))
 

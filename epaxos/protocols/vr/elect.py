@@ -8,9 +8,9 @@ wants it. Only then do replicas leave their view, so one that was cut off distur
 next in rotation, whatever its log. It fetches the best log of a majority before it starts the view.
 
 A restarted replica is *recovering*. It follows no primary until a majority has answered its *nonce*, a number that
-names this restart, the current primary included. So it does not follow one that was replaced meanwhile. Its disk has
-all that it promised, so it counts itself and takes part in view changes. Otherwise the cluster could not come back
-after all replicas restart at once.
+names this restart. That majority must include the current primary. So the replica does not follow a primary that was
+replaced meanwhile. Its disk has all that it promised, so it counts itself and takes part in view changes. Otherwise the
+cluster could not come back after all replicas restart at once.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ class Elect(BallotElection):
         """For each replica that has answered the nonce: its view, and True if it is that view's primary."""
         self._linked = {state.me}
         self._wanted = 0
-        """The view that this replica wants and has not begun, or 0."""
+        """The view that this replica wants and has not begun yet, or 0."""
         self._wanting: set[ReplicaId] = set()
         """The replicas that want the view `_wanted`, this one included."""
         self._logs: dict[ReplicaId, DoViewChange] = {}
         """At the new primary: the DoViewChange of each replica so far."""
         self._source: ReplicaId | None = None
-        """The replica with the best log."""
+        """At the new primary: the replica with the best log, from which it fetches."""
         self._is_flowing = False
         """True if an operation has come from `_source` since the last request."""
 
@@ -66,7 +66,7 @@ class Elect(BallotElection):
         super().peer_down(peer)
 
     def ask(self, peers: tuple[ReplicaId, ...]) -> None:
-        """Send or repeat the requests of the present step. Operations that still arrive are not asked for twice."""
+        """Send or repeat the requests of the present step. Do not ask again for operations that are still arriving."""
         state = self.state
         if self._wanted:
             state.send(peers, StartViewChange(view=self._wanted, begun=False))
@@ -85,7 +85,7 @@ class Elect(BallotElection):
     # -- leaving a view
 
     def campaign(self, *, is_invited: bool) -> None:
-        """Want the next view whose primary has a link. The views before it would only time out.
+        """Want the next view whose primary has a link to this replica. The views before it would only time out.
 
         A replica that the primary has invited to take over begins its own view at once. The others still hear the
         primary, so no majority would want it.
@@ -105,7 +105,7 @@ class Elect(BallotElection):
         self._ask_all()
 
     def on_start_view_change(self, peer: ReplicaId, message: StartViewChange) -> None:
-        """Join a view change that has begun. Support one that is wanted, unless the primary lives.
+        """Join a view change that has begun. Support a view change that is only wanted, unless the primary is alive.
 
         Otherwise one replica with a broken link could depose a primary that works. A primary that asks for a later view
         has resigned, and no longer counts as alive (`_on_campaign`).
@@ -195,8 +195,8 @@ class Elect(BallotElection):
     def on_get_log(self, peer: ReplicaId, message: GetLog) -> None:
         """Send a page of operations. The primary asks for each page, so that a long log does not overflow the link.
 
-        Nothing is sent from a compacted or damaged operation on (DR3), since the view must not start with a gap. It
-        times out then, and the next replica in rotation tries.
+        The page ends before a compacted or damaged operation (DR3), since the view must not start with a gap. The view
+        change then times out, and the next replica in rotation tries.
         """
         state = self.state
         log = state.log
@@ -207,7 +207,7 @@ class Elect(BallotElection):
                     state.send((peer,), NewLog(view=state.term, op=op, op_view=op_view, payload=payload, pauses=pauses))
 
     def on_new_log(self, peer: ReplicaId, message: NewLog) -> None:
-        """Store the next operation of the best log. Committed ones execute at once, and so leave the memory.
+        """Store the next operation of the best log. Committed operations execute at once, which frees their memory.
 
         The log has no gaps, so an operation out of order is dropped. `ask` fetches it again.
         """
@@ -231,7 +231,7 @@ class Elect(BallotElection):
             super().start()
 
     def on_recovery(self, peer: ReplicaId, message: Recovery) -> None:
-        """Tell a restarted replica the view, once that is durable. A primary's view was durable before it started.
+        """Tell a restarted replica the view, once the view is durable here. At a primary it is durable already.
 
         Say that A leads view 1, and B begins view 2 on a disk that hangs. No other replica hears of view 2, so it never
         gets a primary. If B named it to the restarted C, then C would wait for that primary, and never follow A.

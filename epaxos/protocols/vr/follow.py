@@ -26,9 +26,9 @@ class Follow:
         self.state = state
 
     def on_start_view(self, peer: ReplicaId, message: StartView) -> None:
-        """Note where the view's first log ends (`goal`). Acknowledge it if it is here, or else begin a state transfer.
+        """Record where the view's first log ends (`goal`). Acknowledge that log if it is here, or else ask for it.
 
-        A repetition needs no answer: a heartbeat follows it.
+        A repeated StartView needs no answer, since a heartbeat follows it.
         """
         if self.state.goal is None:
             self.state.aim(message.op, message.op_view)
@@ -45,7 +45,7 @@ class Follow:
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
         """Handle a heartbeat, whose answer shows that the primary is still followed, or a new commit number (round 0).
 
-        Either is answered if it shows a gap, since the primary repeats no operation by itself.
+        Either is answered if it shows a gap, since the primary repeats no operation unasked.
         """
         self._learn(message.commit)
         if message.round or message.sent > self.state.matched:

@@ -25,9 +25,10 @@ class Lead(HistoryLeadership):
         self._start_view(self.state.others)
 
     def _start_view(self, peers: tuple[ReplicaId, ...]) -> None:
-        """Name the last operation with which the view began. If that is compacted, its view is no longer known.
+        """Send StartView, which names the last operation of the log with which the view began.
 
-        The last compacted one stands in then. It is committed and later, so a backup that has it has the other too.
+        If that operation is compacted, its view is no longer known, and the last compacted operation is named instead.
+        That one is committed and later, so a backup that has it has the earlier one too.
         """
         state = self.state
         if peers:
@@ -35,7 +36,10 @@ class Lead(HistoryLeadership):
             state.send(peers, StartView(view=state.term, op=op, op_view=state.log.term(op)), NOTHING)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
-        """An operation of an earlier view goes as NewState, which names that view. Backups compare their logs by it."""
+        """Send an operation, or else the commit number.
+
+        An operation of an earlier view goes as NewState, which names that view. Backups compare their logs by it.
+        """
         view = self.state.term
         commit = self.state.commit
         op = prev + 1

@@ -33,12 +33,16 @@ class State(History):
         return self.synced, self.log.last
 
     def start(self, executed: int) -> None:
-        """A replica that was normal in its view has only that view's log. Any other is sure of what it has executed."""
+        """Start, and set how far the log is known to match the view's.
+
+        A replica that was normal in its view has only that view's log. Any other replica is sure only of the operations
+        that it has executed.
+        """
         super().start(executed)
         self.matched = self.log.last if self.is_synced else executed
 
     def enter(self, term: int) -> None:
-        """Move to a later view, of whose log only the committed operations are known to be here."""
+        """Move to a later view. Of that view's log, only the committed operations are known to be here."""
         super().enter(term)
         self.matched = self.commit
         self.goal = None
@@ -46,7 +50,8 @@ class State(History):
     def aim(self, op: int, op_view: int) -> None:
         """Record the last operation of the log with which the view began.
 
-        A log that has it needs no transfer: two logs with an operation of the same number and view are equal up to it.
+        A log that has this operation needs no transfer: two logs with an operation of the same number and view are
+        equal up to it.
         """
         self.goal = op
         if self.log.holds(op, op_view):
@@ -56,7 +61,8 @@ class State(History):
     def take(self, op: int, entry: Entry) -> None:
         """Store an operation of the view's log, if it is the next one after `matched`.
 
-        One of another view at that number is replaced, or this replica would acknowledge one batch and execute another.
+        An operation of another view at that number is replaced. Otherwise this replica would acknowledge one batch and
+        execute another.
         """
         if op == self.matched + 1:
             if not self.log.holds(op, entry.term):

@@ -20,7 +20,10 @@ from epaxos.protocols.zab.state import State
 
 
 def _rank(vote: Notification) -> tuple[int, ...]:
-    """Order votes. Among equal histories the preferred leader wins, which saves a hand-over. The id breaks a tie."""
+    """Return the sort key of a vote.
+
+    Among equal histories the preferred leader wins, which saves a hand-over. The replica id breaks a tie.
+    """
     return vote.round, vote.current, vote.zxid_epoch, vote.counter, vote.preferred, vote.leader
 
 
@@ -56,7 +59,10 @@ class Elect(BallotElection):
     # -- election
 
     def campaign(self, *, is_invited: bool) -> None:
-        """A replica that the leader has invited to take over skips the votes, which fail while a leader is heard."""
+        """Begin a campaign.
+
+        A replica that the leader has invited to take over skips the votes, which fail while a leader is heard.
+        """
         if is_invited:
             self._discover(self.state.term)
         else:
@@ -85,12 +91,12 @@ class Elect(BallotElection):
         Votes are ignored while a leader is heard, or one replica with a broken link could depose a leader that works.
         A candidate ignores them too, since late ones would end its discovery.
 
-        A dead replica may have the best history. So each round starts from its own vote, and a replica that begins to
-        look takes a round in which it has not voted yet.
+        A dead replica may have the best history. So in each round a replica starts from its own vote, and a replica
+        that begins to look takes a round in which it has not voted yet.
         """
         state = self.state
-        # A leader that votes has resigned, and no longer counts as heard. A late vote from before it led has an earlier
-        # current epoch, and shows no such thing.
+        # A leader that votes has resigned, and no longer counts as heard. A delayed vote from before it led has an
+        # earlier current epoch, and is no sign of a resignation.
         if message.current >= state.term:
             self._on_campaign(peer)
         if self._leader_is_alive() or state.role is Role.CANDIDATE:
@@ -110,9 +116,10 @@ class Elect(BallotElection):
     # -- discovery
 
     def on_follower_info(self, peer: ReplicaId, message: FollowerInfo) -> None:
-        """Propose an epoch above the accepted ones of a majority, since each of them would refuse a lower one.
+        """Once a majority has elected this replica, propose an epoch above all that they have accepted.
 
-        A candidate or a leader gives up if a peer has accepted a later epoch. That peer could never follow it.
+        Each of them would refuse a lower epoch. A candidate or a leader gives up if a peer has accepted a later epoch.
+        That peer could never follow it.
         """
         state = self.state
         vote = self._vote
@@ -133,7 +140,7 @@ class Elect(BallotElection):
         self._count()
 
     def on_new_epoch(self, peer: ReplicaId, message: NewEpoch) -> None:
-        """Accept an epoch that is not over.
+        """Accept the epoch and report this replica's history, unless a later epoch was accepted before.
 
         The report waits for the epoch to be durable. Say that B reports its history to C, and forgets the epoch in a
         power cut. B could then help the old leader A to commit a write that C's history lacks.
@@ -157,7 +164,7 @@ class Elect(BallotElection):
             self._count()
 
     def _count(self) -> None:
-        """Make this history the epoch's, if it is the best of a majority.
+        """Make this replica's history the initial history of the epoch, if it is the best among a majority.
 
         A majority includes a replica with every committed transaction. The votes do not show that this history has
         them. Say that B votes for C, and then still acknowledges a write of the old leader A, which replies to its

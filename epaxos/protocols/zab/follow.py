@@ -4,11 +4,12 @@ An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the in
 its last zxid, and the leader replies with Diff if it has that entry, with Trunc if not, and with Snap if it has
 compacted it. Elections prefer the highest *current* epoch: the last one whose initial history a replica has.
 
-It saves the history, then its current epoch, and then acknowledges the new leader. With the epoch first, a crash leaves
-a short history that wins the next election (ZOOKEEPER-4643). With the acknowledgement first, the leader commits
-transactions that a crash can take from this disk (ZOOKEEPER-4646).
+The follower saves the history, then its current epoch, and then acknowledges the new leader. With the epoch first, a
+crash leaves a short history that wins the next election (ZOOKEEPER-4643). With the acknowledgement first, the leader
+commits transactions that a crash can take from this disk (ZOOKEEPER-4646).
 
-Zab assumes FIFO connections, and synchronises again when one breaks. Here any message that does not fit does the same.
+Zab assumes FIFO connections, and synchronises again when one breaks. Here any message that does not fit the history
+causes a new synchronisation.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from epaxos.protocols.zab.state import State
 class Follow:
     """Handles the messages of the accepted epoch's leader. Every acknowledgement waits for the disk.
 
-    The leader counts it as a copy. Say that A replied to its client on B's copy, and a power cut took that copy. Once A
-    has died, B and C would elect a leader without the write.
+    The leader counts an acknowledgement as a copy. Say that A replied to its client on B's copy, and a power cut took
+    that copy. Once A has died, B and C would elect a leader without the write.
     """
 
     def __init__(self, state: State) -> None:
         self.state = state
 
     def on_diff(self, peer: ReplicaId, message: Diff) -> None:
-        """Accept proposals from now on, if the leader has the last zxid here. Acknowledge, or report again.
+        """Accept proposals from now on, if the Diff names this history's last zxid. Acknowledge, or report again.
 
         Histories with a common zxid are equal up to it, so this one is a prefix of the leader's. A late Diff for
         another zxid says nothing about the entries after that one.
@@ -54,7 +55,7 @@ class Follow:
     def on_snap(self, peer: ReplicaId, message: Snap) -> None:
         """Report again, so that the leader hears this replica. The engine fetches the snapshot by itself.
 
-        The first report after that gets a Diff.
+        The first report after the fetch gets a Diff.
         """
         self.state.report(peer)
 
@@ -67,7 +68,10 @@ class Follow:
             state.send((peer,), AckNewLeader(epoch=state.term, counter=state.log.last))
 
     def on_proposal(self, peer: ReplicaId, message: Proposal) -> None:
-        """Append the next transaction. This history is a prefix of the leader's, so an earlier one is a duplicate."""
+        """Append the next transaction.
+
+        This history is a prefix of the leader's, so a proposal with a lower counter is a duplicate.
+        """
         state = self.state
         if self._has(peer, message.counter - 1, is_entry=True):
             if message.counter > state.log.last:

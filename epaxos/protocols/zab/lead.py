@@ -2,8 +2,9 @@
 
 An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index (`counter`) of an entry. A follower
 *reports* its last zxid. It gets the entries after that (Diff), is told to drop entries that the leader lacks (Trunc),
-or needs a snapshot (Snap). Until it acknowledges a Diff the leader is *probing*, and sends it no proposals, which it
-would refuse. It is *synced* once it has the *initial history*, with which this epoch began.
+or needs a snapshot (Snap). Until it acknowledges a Diff the leader is *searching* for the point where the histories
+agree, and sends it no proposals, which it would refuse. It is *synced* once it has the *initial history*, with which
+this epoch began.
 
 Primary order: a leader proposes nothing before a majority has its initial history, which commits that history. Its own
 proposals then commit in the order of their counters. The engine keeps the commands of one client in FIFO order.
@@ -42,7 +43,8 @@ class Lead(HistoryLeadership):
     def __init__(self, state: State) -> None:
         super().__init__(state)
         self._waiting: list[Payload] = []
-        """The batches that arrived before a majority was synced. Each replica has a limit on its open batches."""
+        """The batches that arrived before a majority was synced. The list is bounded, since each replica limits its
+        open batches."""
 
     # -- synchronisation
 
@@ -51,7 +53,7 @@ class Lead(HistoryLeadership):
         state = self.state
         self._waiting = []
         for progress in self.progress.values():
-            progress.probing = True
+            progress.searching = True
         reports, state.reports = state.reports, {}
         for peer, report in reports.items():
             self.on_ack_epoch(peer, report)
@@ -62,19 +64,20 @@ class Lead(HistoryLeadership):
         Say that proposal 5 is lost. Each heartbeat that is in flight makes the follower report 4 again. So equal
         reports are ignored, and proposals wait for the answer to Diff. Otherwise each report would send them all anew.
 
-        No proposal is in flight at a follower's first report. If it fits, they follow at once, to save a round trip.
+        No proposal is in flight at a follower's first report. If that report fits the leader's history, the proposals
+        follow at once, to save a round trip.
         """
         state = self.state
         log = state.log
         progress = self._on_reply(peer)
         before = state.reports.get(peer)
         state.reports[peer] = message
-        if progress.probing and message == before:
+        if progress.searching and message == before:
             return
         progress.rewind(log.agreeing(message.counter, message.zxid_epoch) + 1)
         self._synchronise(peer)
         if before is None and log.holds(message.counter, message.zxid_epoch):
-            progress.probing = False
+            progress.searching = False
             self._pump(peer)
 
     def _synchronise(self, peer: ReplicaId) -> None:
@@ -107,7 +110,8 @@ class Lead(HistoryLeadership):
     def _new_leader(self, peers: tuple[ReplicaId, ...], sent: int) -> None:
         """Ask unsynced followers to acknowledge the initial history. Until they do, their copies commit nothing.
 
-        It must all have been sent, or the follower would take the rest for lost, and report again.
+        NewLeader waits until the whole initial history was sent. Otherwise the follower would take the rest for lost,
+        and report again.
         """
         state = self.state
         if sent >= state.inherited:
@@ -146,7 +150,7 @@ class Lead(HistoryLeadership):
             if entry.term < epoch:
                 self._new_leader(peers, prev + 1)
             return
-        flowing = tuple(peer for peer in peers if not self.progress[peer].probing)
+        flowing = tuple(peer for peer in peers if not self.progress[peer].searching)
         for peer in peers:
             if peer not in flowing:
                 self._synchronise(peer)

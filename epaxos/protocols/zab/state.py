@@ -39,7 +39,10 @@ class State(History):
         return self.synced, *self.zxid
 
     def enter(self, term: int) -> None:
-        """Accept a later epoch. Its leader may lack the end of this history, so that is not a known prefix any more."""
+        """Accept a later epoch.
+
+        Its leader may lack the end of this history, so the history is no longer known to be a prefix of the leader's.
+        """
         super().enter(term)
         self.is_prefix = False
         self.reports = {}
