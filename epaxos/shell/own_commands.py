@@ -5,8 +5,8 @@ sends, while the small writes of VA still arrive and execute. Nor does a read sh
 disk.
 
 A load balancer sends no clients to a replica that is not ready, so none could show that the fault has ended. A stalled
-replica with nothing to do therefore opens a session as a probe. That is logged as a write is, conflicts with no command
-of a client, suits every state machine, and expires by itself.
+replica with nothing to do therefore opens a session, which it never uses. The opening is logged as a write is,
+conflicts with no command of a client, and suits every state machine. The session expires by itself.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from epaxos.sessions.stamps import pack_open
 
 
 class OwnCommands:
-    """Counts the samples in which this replica's commands have waited in vain. It is the `Waiter` of its probes."""
+    """Counts the samples in which this replica's commands have waited in vain. It is the `Waiter` of its openings."""
 
     def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
         self.undecided_s = 0
@@ -48,14 +48,14 @@ class OwnCommands:
             self.unanswered_s = 0
 
     def sample(self) -> None:
-        """Count one second, and send a probe if nothing else can end a stall."""
+        """Count one second, and open a session if nothing else can end a stall."""
         outstanding = self._engine.outstanding()
         self.undecided_s = self._count(self.undecided_s, outstanding.undecided > 0)
         self.unanswered_s = self._count(self.unanswered_s, outstanding.unanswered > 0)
         needs_write = self.undecided_s > self._timeout_s and not outstanding.undecided and not outstanding.queued
         if needs_write or (self.stall_s and not any(outstanding)):  # reads cannot end a stall of writes
-            probe = pack_open(self._secret, self._engine.new_session(), fifo=False)
-            self._submit(Submit(self, 0, probe, 1, now_us() + round(self._timeout_s * 1_000_000)))
+            opening = pack_open(self._secret, self._engine.new_session().as_private())
+            self._submit(Submit(self, 0, opening, 1, now_us() + round(self._timeout_s * 1_000_000)))
 
     def _count(self, seconds: int, waits: bool) -> int:
         """Return the next count. The pause between two failed commands takes off only its own length."""

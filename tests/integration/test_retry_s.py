@@ -1,6 +1,7 @@
 """`retry_s` of `propose`, `append` and `read`. `test_retries_under_faults.py` adds a fault at every step."""
 
 import asyncio
+import itertools
 import logging
 from functools import partial
 
@@ -10,8 +11,23 @@ import trio
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.machines.interface import PlainLog
+from epaxos.machines.opaque import opaque_command
 from epaxos.sessions.stamps import RESULT_BYTES, WINDOW
-from tests.support.cluster import DELAY_US, History, at_step, caught_up, cut_off, running, small, until, write
+from epaxos.shell.driver import Driver
+from epaxos.shell.retries import CLOSE_S, Retries
+from tests.support.cluster import (
+    DELAY_US,
+    ROUND_US,
+    History,
+    at_step,
+    caught_up,
+    cut_off,
+    linked,
+    running,
+    small,
+    until,
+    write,
+)
 
 
 async def gather(results, call, *args, **options):
@@ -173,3 +189,141 @@ async def test_retry_s_ends_at_a_replica_that_has_stopped_between_two_incarnatio
     replica.dispatcher.detach()  # as after a fetch whose snapshot did not load
     with pytest.raises(epaxos.Rejected, match="closed"):
         await replica.propose(b"late", retry_s=60)
+
+
+# -- the session that all writes share
+
+
+async def kill_and_restart(cluster, name):
+    await cluster.stop(name, cancel=True)
+    await cluster.start(name)
+    return cluster.replicas[name]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("gives_up", ["at retry_s", "by cancellation"])
+async def test_retry_s_opens_one_session_for_a_queue_of_callers_that_give_up(autojump_clock, cluster, gives_up):
+    async def call(number):
+        with trio.move_on_after(1 if gives_up == "by cancellation" else 60):
+            retry_s = 1 if gives_up == "at retry_s" else 60
+            await gather(results, replica.propose, b"x", writes=[b"%d" % number], retry_s=retry_s)
+
+    async def traffic():
+        for number in itertools.count():
+            nursery.start_soon(call, number)
+            await trio.sleep(DELAY_US / 1e6)
+
+    await cluster.stop()
+    await cluster.start("CA")
+    replica, results = cluster.replicas["CA"], []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(traffic)
+        await trio.sleep(1.5)
+        await cluster.start("VA", "IR")
+        await linked(cluster)
+        await trio.sleep(1)
+        results.clear()
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert len(results) > 40 and all(isinstance(each, bytes) for each in results)
+    assert replica.status()["sessions"] == 1
+
+
+@pytest.mark.trio
+async def test_retry_s_keeps_the_order_of_calls_that_wait_for_the_session(autojump_clock, cluster):
+    async with trio.open_nursery() as nursery:
+        for command in (commands := [b"%d" % number for number in range(30)]):
+            nursery.start_soon(partial(cluster.replicas["CA"].propose, command, writes=[b"k"], retry_s=60))
+            await trio.sleep(0.001)
+    assert cluster.machines["CA"].commands == commands
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("pause_s", [0, 1])
+async def test_retry_s_ends_a_session_whose_only_caller_gave_up_with_the_block(autojump_clock, cluster, pause_s):
+    with trio.move_on_after(DELAY_US / 1e6):
+        await cluster.replicas["CA"].propose(b"hasty", retry_s=60)
+    await trio.sleep(pause_s)
+    await cluster.stop("CA")
+    await (peer := cluster.replicas["VA"]).barrier()
+    assert peer.status()["sessions"] == 0
+
+
+@pytest.mark.trio
+async def test_retry_s_does_not_delay_the_end_of_a_block_that_never_had_a_quorum(autojump_clock, cluster):
+    await cluster.stop()
+    await cluster.start("CA")
+    with pytest.raises(epaxos.Rejected, match="deadline"):
+        await cluster.replicas["CA"].propose(b"alone", retry_s=3)
+    with trio.fail_after(CLOSE_S / 2):
+        await cluster.stop()
+
+
+@pytest.mark.trio
+async def test_retry_s_does_not_give_an_old_failure_of_the_opening_to_a_later_call(autojump_clock, cluster):
+    await cluster.stop("VA", "IR")
+    with pytest.raises(epaxos.Rejected, match="deadline"):
+        await cluster.replicas["CA"].propose(b"hasty", retry_s=1)
+    await trio.sleep(15)
+    await cluster.start("VA", "IR")
+    await caught_up(cluster)
+    assert await cluster.replicas["CA"].propose(b"later", retry_s=2.5 * ROUND_US / 1e6) == b"1"
+
+
+@pytest.mark.trio
+async def test_retry_s_opens_again_if_only_the_incarnation_has_closed(autojump_clock, cluster, monkeypatch):
+    def reject_once(driver, submit):
+        monkeypatch.undo()
+        submit.waiter.fail(0, 1, epaxos.Rejected("closed", "as at the end of a fetch"))
+
+    monkeypatch.setattr(Driver, "put", reject_once)
+    assert await cluster.replicas["CA"].propose(b"once", retry_s=60) == b"1"
+
+
+@pytest.mark.trio
+async def test_short_runs_end_only_the_private_sessions_of_earlier_runs_at_their_replica(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), sessions=8)) as cluster:
+        async with cluster.replicas["CA"].session(close=False) as resumable:
+            pass
+        await cluster.replicas["VA"].propose(b"peer", retry_s=60)
+        table = cluster.replicas["IR"].dispatcher.session_table
+        await caught_up(cluster)
+        kept, sizes = set(table), []
+        for _ in range(8):
+            await (await kill_and_restart(cluster, "CA")).propose(b"job", retry_s=60)
+            await caught_up(cluster)
+            sizes.append(len(table))
+        assert resumable.id in map(str, kept) and kept < set(table)
+        assert sizes == [3, 4] * 4, "they are ended once the table is half full, and no sooner"
+
+
+@pytest.mark.trio
+async def test_short_runs_find_room_in_a_table_that_is_full(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), sessions=1)) as cluster:
+        for run in range(1, 4):
+            assert await (await kill_and_restart(cluster, "CA")).propose(b"job", retry_s=10) == b"%d" % run
+
+
+@pytest.mark.trio
+async def test_short_runs_spare_a_session_of_this_run_from_before_a_fetch(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), sessions=2), lambda: History) as cluster:
+        replica = cluster.replicas["CA"]
+        await replica.propose(b"first", retry_s=60)
+        (session,) = replica.dispatcher.session_table
+        cut_off(cluster, "CA")
+        await trio.sleep(12)
+        await write(cluster, "VA", 0, 60)
+        cluster.network.heal()
+        await until(lambda: replica.status()["ready"] and replica.incarnation > session.incarnation)
+        await Retries(replica.dispatcher).propose(opaque_command(b"second"), 60)  # as SQLite has beside `retry_s`
+        await replica.barrier()
+        assert session in replica.dispatcher.session_table
+
+
+@pytest.mark.trio
+async def test_short_runs_end_the_session_that_a_stalled_replica_has_opened(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1), sessions=2)) as cluster:
+        cluster.replicas["CA"].dispatcher.driver.readiness.own.unanswered_s = 60
+        await until(lambda: cluster.replicas["CA"].status()["sessions"])
+        await (replica := await kill_and_restart(cluster, "CA")).propose(b"job", retry_s=60)
+        assert replica.status()["sessions"] == 1
