@@ -138,7 +138,8 @@ async def test_a_backup_under_load_is_restored_and_tokens_rise(tmp_path):
 
 
 async def test_three_of_five_are_destroyed(tmp_path):
-    recover, restore, read = steps("recover-from-a-lost-majority.md")
+    recover, read = steps("recover-from-a-lost-majority.md")
+    restore = "".join(steps("back-up-and-restore.md")[-2:]).replace("shop.backup", "recovered.backup")
     async with terminal(tmp_path) as run, local_cluster(ClusterSpec(names=NAMES[:5], directory=tmp_path)) as cluster:
         await cluster.wait_ready(within_s=WITHIN_S)
         await cluster.ask("CA", "SET", "greeting", "hello")

@@ -8,7 +8,7 @@ import trio
 
 from tests.support.cluster import cut_off, running
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
