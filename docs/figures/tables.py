@@ -25,6 +25,8 @@ NAMES: Final = {"epaxos": "EPaxos", "raft": "Raft", "paxos": "Multi-Paxos", "vr"
 
 PAPER_MS: Final = {3: "125–139", 5: "304–319"}
 """Sites -> the range of their median execution latencies at 100 % conflicts, in section 7.2 of the EPaxos paper."""
+USUAL_LEADER: Final = "CA"
+"""The page names this leader once, so a note names only another one."""
 _OUTCOMES: Final = {"faster": "wins", "tie": "tie", "undecided": "undecided", "slower": "loses", None: ABSENT}
 
 Pieces = Iterator[str | Table]
@@ -50,7 +52,10 @@ def _offered(found: Findings) -> str:
     load = found.result["load"]
     rate = f"{found.rates[0]:.0f} commands/s in all, for " if len(found.rates) == 1 else "Each rate runs for "
     leaders = dict.fromkeys(cell["leader"] for cell in found.cells if cell["leader"])
-    return f"{rate}{load['seeds']} × {load['seconds']:g} s. The leader is at {' or '.join(leaders)}."
+    duration = f"{rate}{load['seeds']} × {load['seconds']:g} s."
+    if [*leaders] == [USUAL_LEADER]:
+        return duration
+    return f"{duration} The leader is at {' or '.join(leaders)}."
 
 
 def protocols(result: Result) -> Pieces:

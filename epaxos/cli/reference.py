@@ -20,6 +20,7 @@ from epaxos.terminal.console import Commands
 # ---------------------------------------------------------------------------------------------------------- the pages
 
 _GENERATED: Final = "<!-- Written by `make docs` from the code; a test holds it to that. Edit the code instead. -->\n"
+_LONG_WORDS: Final = 8
 
 
 def config_page() -> str:
@@ -59,7 +60,15 @@ _TABLES: Final = {
 def _key(doc: KeyDoc) -> str:
     """Return the section of one key."""
     default = f"Default: {doc.default}." if doc.default else "Required."
-    return f"### `{doc.key}`\n\n{doc.about[0].upper()}{doc.about[1:]}.\n\nAllowed: {doc.allowed}. {default}\n"
+    return f"### `{doc.key}`\n\n{doc.about[0].upper()}{doc.about[1:]}.\n\nAllowed: {_allowed(doc)}. {default}\n"
+
+
+def _allowed(doc: KeyDoc) -> str:
+    """Return what a key allows. A long text that several keys share stands only at the first of them."""
+    first = next(each for each in key_docs() if each.allowed == doc.allowed and not each.advanced)
+    if first.key == doc.key or len(doc.allowed.split()) < _LONG_WORDS:
+        return doc.allowed
+    return f"as for [`{first.key}`](#{first.key.replace('.', '')})"
 
 
 def cli_page() -> str:

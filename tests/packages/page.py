@@ -34,9 +34,8 @@ replicas at different sites. All of them run against three replicas in the night
 _TAIL: Final = """
 ## Settings
 
-- There is only database 0. Keep programs apart by [a prefix and a user](../how-to/move-from-redis.md#merge-databases)
-  each. celery and kombu call the prefix `global_keyprefix`.
-- The store evicts nothing, so [a cache](../how-to/move-from-redis.md) is better left on Redis.
+- [Move from Redis](../how-to/move-from-redis.md) has advice on caches, and on a prefix for each program. celery and
+  kombu call that prefix `global_keyprefix`.
 - Let a supervisor restart the workers of celery. They retry only errors of the connection, and exit on `NOQUORUM`.
 - Give a Redlock the address of one replica. All replicas have the same keys, so a second one would refuse the lock.
 - BullMQ, dramatiq, and `RedisChannelLayer` of channels-redis run scripts for each message that [conflict with all other
