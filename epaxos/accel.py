@@ -40,6 +40,15 @@ def summary() -> str:
     return kinds.pop() if len(kinds) == 1 else "mixed" if kinds else "pure"
 
 
+def in_words() -> str:
+    """Return `summary` as a sentence."""
+    return {
+        "compiled": "its hot paths are compiled",
+        "pure": "its hot paths run as pure Python, which is slower",
+        "mixed": "some of its hot paths run as pure Python, which is slower",
+    }[summary()]
+
+
 def py_quick(cls: type[T]) -> type[T]:
     """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled version makes it cheaper."""
     return cls

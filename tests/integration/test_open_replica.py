@@ -28,6 +28,7 @@ from epaxos.observe.log import Log
 from epaxos.protocols.registry import BASELINES
 from epaxos.terminal.tables import ABSENT
 from tests.conftest import WITHIN_S, ClusterText
+from tests.support.cluster import running
 
 pytestmark = pytest.mark.trio
 
@@ -341,3 +342,11 @@ async def test_the_process_around_a_replica_stays_as_it_is(alone: Config, tmp_pa
     before, frozen = (sys.getswitchinterval(), gc.get_threshold()), gc.get_freeze_count()
     async with epaxos.open_replica(alone, "CA", Register(), data=tmp_path):
         assert (sys.getswitchinterval(), gc.get_threshold()) == before and gc.get_freeze_count() <= frozen
+
+
+async def test_the_events_of_a_start_explain_their_fields_and_keep_the_released_ones(autojump_clock, make_config):
+    async with running(make_config(2)) as cluster:
+        (serving,) = cluster.events("CA", "serving")
+        (peer_up,) = cluster.events("CA", "peer_up")
+    assert ("pure Python" in serving["text"]) == (serving["compiled"] != "compiled") and "hot paths" in serving["text"]
+    assert peer_up["text"] == "VA" and peer_up["wire_version"] == peer_up["version"] == 1
