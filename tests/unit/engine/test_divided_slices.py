@@ -14,7 +14,7 @@ from itertools import islice
 from random import Random
 from types import SimpleNamespace
 
-from hypothesis import given, settings, strategies as st
+from hypothesis import Phase, given, settings, strategies as st
 
 from epaxos.command import HEADER, READ, Entry
 from epaxos.engine.apply.replies import Replies
@@ -26,7 +26,7 @@ from epaxos.engine.batching.slices import CommandSlice
 from epaxos.engine.submission import Cancel, Limits, Submit, SubmitCoalesced, SubmitSingly
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands, unpack_commands
-from epaxos.sessions.stamps import Opening, SessionId, Stamp, stamp_of, stamped
+from epaxos.sessions.stamps import CopyOf, NumberUsed, Opening, SessionId, Stamp, fingerprint_of, stamp_of, stamped
 from epaxos.sessions.table import Sessions
 
 WRITE, GET, TIMED, NEW, PUBLISH, LARGE, HUGE = range(1, 8)
@@ -75,7 +75,8 @@ class Machine:
     def __init__(self, sessions):
         self.sessions = sessions
         self.expired = set()
-        self.effects = Counter()
+        self.effects = []
+        """The tags of the commands that have taken effect, in order."""
         self.unanswered = []
 
     def has_expires(self):
@@ -107,7 +108,7 @@ class Machine:
             if (outcome := self.sessions.judge(stamp)) is not None:
                 return outcome
             self.sessions.keep(stamp, tag_of(command))
-        self.effects[tag_of(command)] += 1
+        self.effects.append(tag_of(command))
         return tag_of(command)
 
 
@@ -126,8 +127,6 @@ class Run:
         """The batches that wait to execute, in their order."""
         self.members = {}
         """For each batch, the submission and the position of each of its commands."""
-        self.history = []
-        """The submission and the position of each command that has executed, in order."""
         self.tags = iter(range(1, 10_000))
         self.ops = [WRITE, WRITE, WRITE, *rng.sample([GET, GET, TIMED, NEW, PUBLISH, LARGE, HUGE], rng.randint(1, 5))]
         self.session_share = rng.choice([0, 0.6, 0.6, 0.9])
@@ -180,7 +179,11 @@ class Run:
         keys = rng.sample(KEYS, rng.choice([1, 1, keys_max]))
         command = tuple(Entry(op, READ if op == GET else 0, key, b"<%d>" % number) for key in keys)
         if has_session:
-            command = stamped(command, Stamp(rng.choice(SESSIONS), number, 0))
+            stamp = Stamp(rng.choice(SESSIONS), number, 0)
+            if retries and rng.random() < 0.1:  # a faulty program gives the number of an earlier command to this one
+                stamp = stamp_of(rng.choice(retries))._replace(fifo=rng.random() < 0.3)
+            fingerprint = b"" if stamp.fifo else fingerprint_of(tag_of(command))
+            command = stamped(command, stamp._replace(fingerprint=fingerprint, copy_of=CopyOf.SAME))
             self.stamped.append(command)
         return command
 
@@ -199,8 +202,9 @@ class Run:
         self.queue.submit(self.now_us, submission.submit, writes=submission.refusal)
 
     def cancel(self):
-        submission = self.rng.choice(self.submissions[-3:])
-        position = self.rng.choice([None, *range(len(submission.commands))])
+        waiting = [slice_.waiter for slice_ in self.queue.slices if slice_.waiter is not None]
+        submission = self.rng.choice([*waiting, self.submissions[-1]])
+        position = self.rng.choice([None, self.rng.randrange(len(submission.commands))])
         positions = set(range(len(submission.commands))) if position is None else {position}
         submission.cancelled |= positions
         submission.withdrawn |= positions - submission.proposed
@@ -221,7 +225,6 @@ class Run:
                 if submission.commands[position][0].op != GET:
                     assert position not in submission.executed, "a command has left twice"
                     submission.executed.add(position)
-                    self.history.append((submission, position))
             self.in_flight.answered(proposed.batch.name)
             self.in_flight.grant(1)
             self.replies.apply(proposed, proposed.batch)
@@ -247,7 +250,7 @@ class Run:
             if served := self.in_flight.serve(proposed):
                 self.replies.read(served)
         if self.queue.dirty or self.queue.wake_us <= self.now_us:
-            self.queue.expire(self.now_us)
+            self._expire()
             for proposed in self.admission.close(self.now_us, self.time_ms):
                 self._check_batch(proposed)
         waiting = [*self.queue.slices, *self.queue.parked]
@@ -255,6 +258,12 @@ class Run:
         assert self.queue.bytes == sum(len(slice_.packed) for slice_ in waiting)
 
     # -- the property
+
+    def _expire(self):
+        """Let deadlines pass. A retry must not be called rejected while its earlier copy may take effect."""
+        held = [(each.waiter, each.numbers[0]) for each in self.queue.slices if each.earlier_copy and each.waiter]
+        self.queue.expire(self.now_us)
+        assert not any(isinstance(submission.outcomes.get(position), Rejected) for submission, position in held)
 
     def _check_batch(self, proposed):
         members = [(slice_.waiter, position) for slice_ in proposed.slices for position in slice_.numbers]
@@ -273,10 +282,12 @@ class Run:
         if outcome is None:
             assert position in submission.cancelled, "a command has no outcome"
         elif isinstance(outcome, bytes):
-            assert op == GET or self.machine.effects[tag_of(command)] == 1
+            assert op == GET or self.machine.effects.count(tag_of(command)) == 1
             assert op == GET or submission.refusal is None
         elif isinstance(outcome, Unknown):
             assert submission.submit.deadline_us != FAR_US
+        elif isinstance(outcome, NumberUsed) or outcome.reason == "malformed":
+            assert tag_of(command) not in self.machine.effects
         else:
             assert position not in submission.executed, "a rejected command has executed"
             has_cause = {
@@ -288,14 +299,22 @@ class Run:
             assert has_cause[outcome.reason]
 
     def _check_order(self):
-        """Check that the writes of one connection have executed on each key in the order of their submission."""
-        last = {}
-        for submission, position in self.history:
-            place = self.submissions.index(submission), position
-            for entry in submission.commands[position]:
-                if entry.key in KEYS and not submission.submit.is_coalesced:
-                    assert last.get((submission.submit.stream, entry.key), place) <= place, "a write was overtaken"
-                    last[submission.submit.stream, entry.key] = place
+        """Check that no write took effect before an earlier, answered write of its connection on the same key.
+
+        A command that is submitted several times may take effect through another connection, so only it may be early.
+        """
+        copies = Counter(tag_of(command) for submission in self.submissions for command in submission.commands)
+        newest = {}
+        for submission in self.submissions:
+            for position, command in enumerate(submission.commands):
+                is_answered = isinstance(submission.outcomes.get(position), bytes)
+                if not is_answered or command[0].op == GET or submission.submit.is_coalesced:
+                    continue
+                rank = self.machine.effects.index(tag_of(command))
+                for key in {entry.key for entry in command}.intersection(KEYS):
+                    before = newest.get((submission.submit.stream, key), -1)
+                    assert before < rank or copies[tag_of(command)] > 1, "a write was overtaken"
+                    newest[submission.submit.stream, key] = max(before, rank)
 
     def _drain(self):
         """Give the time, and decide and execute until admission has no more work."""
@@ -314,8 +333,9 @@ class Run:
         steps = [self.submit, self.decide, self.execute, self.wait, self.change_state, self.cancel, self.enter_epoch]
         self.change_state()
         self.submit()
-        for step in self.rng.choices(steps, weights=[6, 5, 5, 3, 2, 1, 1], k=30):
-            if self.rng.random() < 0.8:
+        turns_per_step = self.rng.choice([0.3, 0.6, 0.9])
+        for step in self.rng.choices(steps, weights=[6, 6, 6, 3, 2, 2, 1], k=35):
+            if self.rng.random() < turns_per_step:
                 self.end_turn()
             step()
         self._drain()
@@ -327,7 +347,7 @@ class Run:
         assert self.in_flight.undecided == self.in_flight.undecided_commands == self.in_flight.growing == 0
 
 
-@settings(max_examples=300)
+@settings(max_examples=300, phases=[Phase.generate])  # a smaller seed is no simpler
 @given(st.integers(min_value=0))
 def test_each_command_of_a_divided_submission_leaves_once_under_its_own_position(seed: int) -> None:
     Run(seed).play()
