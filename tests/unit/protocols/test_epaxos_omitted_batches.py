@@ -12,10 +12,13 @@ from itertools import product
 import pytest
 
 from epaxos.command import NOP, Batch
+from epaxos.engine.submission import Version
 from epaxos.ids import BatchNumber, InstanceId, next_ballot
 from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.messages import (
+    SHORT_ACCEPT_SINCE,
+    SHORT_RECOVERY_SINCE,
     Accept,
     AcceptOK,
     Commit,
@@ -117,15 +120,21 @@ def test_a_request_without_its_batch_acts_as_the_whole_request_or_as_a_lost_one(
 # -- a whole recovery by C, with D in each state. E knows nothing, and the majority needs all three
 
 
-def recover(cluster):
-    """Let C recover the instance. Return the messages between live replicas, and whether C needed a repetition."""
+def recover(cluster, loses=()):
+    """Let C recover the instance. Return the messages between live replicas, and whether C needed a repetition.
+
+    Messages of the type `loses` are lost until the first timeout.
+    """
     delivered = []
     is_repeated = False
     cluster.poke(C, lambda protocol: protocol.recovery.start([protocol.state.touch(ID)]))
-    for _ in range(30):
+    for timeouts in range(30):
         while flights := [flight for flight in cluster.flights if flight.target in LIVE]:
             delivered.append(flights[0])
-            cluster.deliver(flights[0])
+            if timeouts == 0 and isinstance(flights[0].message, loses):
+                cluster.flights.remove(flights[0])
+            else:
+                cluster.deliver(flights[0])
         if all(ID in cluster.sites[site].protocol.state.decided for site in LIVE):
             return delivered, is_repeated
         is_repeated |= ID not in cluster.sites[C].protocol.state.decided
@@ -161,3 +170,22 @@ def test_a_recovery_that_omits_the_batch_decides_what_the_states_dictate(recover
     assert peer == "decided" or answers[0].payload is None, "the first answer omits the batch"
     if has_batch(recoverer) or not has_batch(peer):
         assert not is_repeated, "only a recoverer that lacks the batch waits for a repetition"
+    if has_batch(recoverer) and peer in ("acknowledged", "validated", "voted"):
+        requests = [
+            each.message for each in flights if each.target == D and isinstance(each.message, Accept | Validate)
+        ]
+        assert requests == list(map(without_batch, requests)), "a peer whose answer shows the batch gets no copy"
+
+
+@pytest.mark.parametrize("version", [SHORT_ACCEPT_SINCE - 1, SHORT_RECOVERY_SINCE - 1])
+@pytest.mark.parametrize("peer", ["unknown", "acknowledged"])
+def test_a_recovery_omits_the_batch_only_where_the_cluster_version_allows_it(version: int, peer: str) -> None:
+    """An earlier release would stop at such a message. The first Accept is lost, so that one is repeated too."""
+    cluster = cluster_in({C: "acknowledged", D: peer})
+    for site in LIVE:
+        cluster.turn(site, Version(version))
+    messages = [flight.message for flight in recover(cluster, loses=Accept)[0]]
+    assert all(each.payload is not None for each in messages if isinstance(each, Validate))
+    assert all(each.payload is not None for each in messages if isinstance(each, RecoverOK) and each.registered)
+    if version < SHORT_ACCEPT_SINCE:
+        assert all(each.payload is not None for each in messages if isinstance(each, Accept))
