@@ -32,7 +32,8 @@ def staged_records(
 
     The last segment brings a record that names its series. From that, a restart knows that the series is complete.
     """
-    prefix, data = epoch_key(STAGED, segment.epoch), segment.encode()
+    prefix = epoch_key(STAGED, segment.epoch)
+    data = segment.encode()
     records: Records = {
         prefix + _PLACE.pack(series, sequence, chunk): data[at : at + limits.staged_bytes]
         for chunk, at in enumerate(range(0, len(data), limits.staged_bytes))
@@ -57,7 +58,8 @@ class Staged:
         for chunks in () if self.is_complete() else self._segments(self._prefix):
             series, self._sequence, _ = _PLACE.unpack(max(chunks)[len(self._prefix) :])
             if series != self._series:
-                self._series, self.ids = series, Position(n)
+                self._series = series
+                self.ids = Position(n)
             self._count(LogSegment.decode(b"".join(chunks.values())))
 
     def add(self, segment: LogSegment, limits: InternalLimits) -> Records:

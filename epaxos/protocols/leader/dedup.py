@@ -40,7 +40,8 @@ class Dedup:
 
     def __init__(self, decided: Decided, numbers: int) -> None:
         """The window of each origin has that many `numbers`."""
-        self._numbers, self._all = numbers, (1 << numbers) - 1
+        self._numbers = numbers
+        self._all = (1 << numbers) - 1
         self.upto = decided.upto
         self.refused = set(decided.refused)
         """The indices of batches that were decided before or came too late, as far as the log still has them."""
@@ -89,7 +90,8 @@ class Dedup:
             return NOP
         incarnation, highest, seen = self._rows.get(name.origin, _NONE_SEEN)
         if name.incarnation > incarnation:
-            highest, seen = name.number, 1
+            highest = name.number
+            seen = 1
         elif name.number > highest:
             # A step beyond the window empties it. The check avoids shifting by an enormous number.
             seen = (seen << min(name.number - highest, self._numbers) | 1) & self._all

@@ -191,7 +191,8 @@ class Election(abc.ABC):
             self._contact_us = None
         if leader is not None and leader != state.leader:
             state.note("term", f"{term}, led by {leader}")
-        state.role, state.leader = Role.FOLLOWER, leader
+        state.role = Role.FOLLOWER
+        state.leader = leader
         if deposed:
             self._contact_us = None
             state.announce("deposed")

@@ -86,7 +86,8 @@ class Forwarding:
         the first were still on its way to the leader, k would grow twice. So a batch is rejected only if no copy has
         left, or if `Dedup` will refuse them all.
         """
-        state, name = self.state, own.batch.name
+        state = self.state
+        name = own.batch.name
         if state.dedup.knows(name):
             # The batch is undecided, so `Dedup` knows it only as too old to remember, and refuses every copy of it.
             self._settle(own, Rejected("busy", "it was lost on its way, and too many later batches were decided"))
@@ -101,7 +102,8 @@ class Forwarding:
         is_repeated = own.sent_us is not None and own.term == state.term
         own.doublings = min(own.doublings + 1, DOUBLINGS_MAX) if is_repeated else 0
         own.first_us = own.first_us if is_repeated else state.now.mono_us
-        own.sent_us, own.term = state.now.mono_us, state.term
+        own.sent_us = state.now.mono_us
+        own.term = state.term
         del self.open[name]
         self.open[name] = own
         if state.is_leader:
@@ -154,7 +156,8 @@ class Forwarding:
         A leader does not acknowledge a Forward. So only this wait repairs a loss on a link that stays up.
         """
         if self.open:
-            now_us, wait_us = self.state.now.mono_us, self.state.election_us()
+            now_us = self.state.now.mono_us
+            wait_us = self.state.election_us()
             self._again(lambda own: self._due_us(own, wait_us) <= now_us)
 
     def on_queue(self) -> None:

@@ -76,7 +76,8 @@ class Reads:
         The rounds of earlier terms are dropped. Each term numbers its rounds anew, so the replies to round 5 of this
         term would confirm the index that round 5 of an earlier term had noted, and a read would miss all writes since.
         """
-        self._waiting, self._rounds = [], deque()
+        self._waiting = []
+        self._rounds = deque()
         self._ask(list(self.open))
 
     def link_up(self, peer: ReplicaId) -> None:

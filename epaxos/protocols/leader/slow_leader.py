@@ -59,7 +59,7 @@ class SlowLeader:
         """The monotonic time at which that count was last 0."""
         self._received_bytes = self._largest_bytes = 0
         """The size of the batches that the leader has sent since, and that of the largest."""
-        self._is_probing = False
+        self._is_padded = False
         self._awaited = 0, 0
         """An index whose commit is being timed, and the monotonic time at which the log ended there."""
         self._attempts = 0
@@ -68,8 +68,10 @@ class SlowLeader:
 
     def sample(self) -> None:
         """Judge the leader. Each pong calls this: without pongs there is no quorum that could replace it."""
-        state, now_us = self.state, self.state.now.mono_us
-        passed_us, self._sampled_us = min(now_us - self._sampled_us, 2 * PING_US), now_us
+        state = self.state
+        now_us = state.now.mono_us
+        passed_us = min(now_us - self._sampled_us, 2 * PING_US)
+        self._sampled_us = now_us
         if self.held or state.now.version < Padding.since:  # without padding, every probe would pass
             return
         if self.is_replaced():
@@ -80,10 +82,11 @@ class SlowLeader:
         if now_us > self._attempted_us + MEMORY_US:
             self._attempts = 0
         if not self._slow_us:
-            self._prompt_us, self._is_probing = now_us - passed_us, False
+            self._prompt_us = now_us - passed_us
+            self._is_padded = False
             self._received_bytes = self._largest_bytes = 0
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
-        if not self._is_probing:
+        if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
                 self._probe()
         elif not state.is_outpaced(self._leader, FASTER * PROBE_US // 2):
@@ -93,7 +96,8 @@ class SlowLeader:
 
     def _probe(self) -> None:
         state = self.state
-        self._is_probing, self._attempted_us = True, state.now.mono_us
+        self._is_padded = True
+        self._attempted_us = state.now.mono_us
         self._attempts += 1
         size_bytes = self._received_bytes * PADDED_US // (state.now.mono_us - self._prompt_us)
         # A long batch counts only once it has arrived, so that rate can be far too low.
@@ -109,7 +113,9 @@ class SlowLeader:
         Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong, so there the
         wait for a commit counts, apart from what the disks explain.
         """
-        state, now_us, leader = self.state, self.state.now.mono_us, self._leader
+        state = self.state
+        now_us = state.now.mono_us
+        leader = self._leader
         if leader is None or leader not in state.pong_us:
             return False
         wait_us = state.ping_us(leader)
@@ -130,7 +136,8 @@ class SlowLeader:
             self._shun()
 
     def _shun(self) -> None:
-        state, leader = self.state, self._leader
+        state = self.state
+        leader = self._leader
         if leader is None or self.is_replaced():
             return
         self._slow_us = 0
@@ -163,7 +170,8 @@ class SlowLeader:
 
     def release(self) -> list[Event]:
         """End the attempt, and return the events that were held back."""
-        state, leader = self.state, self._leader
+        state = self.state
+        leader = self._leader
         assert leader is not None
         if leader == state.preferred and self.is_replaced():
             state.prefer_from_us = state.now.mono_us + MEMORY_US
@@ -174,4 +182,4 @@ class SlowLeader:
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (self._leader, self._slow_us, self._attempts, self._is_probing, len(self.held))
+        return (self._leader, self._slow_us, self._attempts, self._is_padded, len(self.held))

@@ -42,7 +42,8 @@ class Slots(Entries):
     def contradicting(self, base: Base) -> range:
         """Return no slots.
 
-        A vote after a snapshot does not depend on the slots before it, and may be for a chosen value."""
+        A vote after a snapshot does not depend on the slots before it, and may be for a chosen value.
+        """
         return range(0)
 
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
