@@ -83,8 +83,7 @@ class Gate:
         self._urgent = True
 
     def save(self, effect: Save) -> None:
-        """Add the records of a `Save` to the next write batch. If a key is put or dropped twice, the last change
-        wins."""
+        """Add the records of a `Save` to the next write batch. The last change of a key wins."""
         # Refuse a save whose sequence number is lower than the last save's. Otherwise the sync of the earlier save
         # would release the messages that wait for this save.
         if effect.write_seq < self._write_seq:

@@ -19,9 +19,11 @@ from epaxos.protocols.registry import spec_of
 from epaxos.storage.damage import scan_garbage
 
 PACE: Final = 4
-"""The number of records that are deleted for each id that executes. An id has at most two, so deletion keeps up."""
+"""The number of records that are deleted for each id that executes. An id has at most two records, so deletion keeps
+up."""
 STEP_RECORDS: Final = 16
-"""The number of records that each step may delete beyond that. Steps are small, since commands wait for that write."""
+"""The number of records that each step may delete in addition to those of `PACE`. Steps are small, since commands wait
+for the write that deletes them."""
 
 
 class Cleaner:
@@ -32,7 +34,8 @@ class Cleaner:
         self._step_bytes = step_bytes
         self._epoch_log = epoch_log
         self._ranges: deque[tuple[bytes, bytes] | None] = deque()
-        """Ranges of keys to delete. None stands for the oldest epoch's own record, which goes after its others."""
+        """Ranges of keys to delete. None stands for the oldest epoch's own record, which is deleted after that epoch's
+        other records."""
         self._gone = 0
         """The point of compaction, as the number of an SCC, for which `_ranges` was planned."""
         self.done = 0
@@ -69,7 +72,8 @@ class Cleaner:
         An epoch goes only once compaction has passed its Stop. Until then a restart replays its batches, and peers pull
         them.
         """
-        # The records of SCC `gone` itself stay. They have the protocol's data, without which its snapshot is not sent.
+        # The records of SCC `gone` itself stay. They hold the protocol's data for that checkpoint, without which its
+        # snapshot cannot be sent.
         self._ranges.append((pulled_key(self._gone), pulled_key(gone)))
         self._gone = gone
         oldest = self._epoch_log.at(gone).number

@@ -2,8 +2,8 @@
 
 Say that A has ended the epoch with a Stop, and the voter C, which lags, pulls the log from A. Once C applies ids that
 its protocol never decided, that protocol cannot go on, and C cannot vote. If A died before C has the Stop, B would need
-C's vote to decide it again. So the segments wait on the disk, and C votes on, until the last one is there. They form
-one series, which later incarnations continue.
+C's vote to decide it again. So the segments wait on the disk, and C goes on voting, until the last one is there. They
+form one series, which later incarnations continue.
 
 `Reconfiguration` adds the segments. Once the series is complete, it retires the voter and takes them back in order.
 """
@@ -47,7 +47,10 @@ class Staged:
     """Writes the staged segments of one epoch, and reads them back."""
 
     def __init__(self, log: LogView, epoch: int, n: int) -> None:
-        """`n` is the number of voters. Earlier releases began a series in each incarnation: the last is continued."""
+        """`n` is the number of voters.
+
+        Earlier releases began a new series in each incarnation. This continues the last one.
+        """
         self._log = log
         self._epoch = epoch
         self._prefix = epoch_key(STAGED, epoch)
@@ -72,7 +75,8 @@ class Staged:
         for scc in segment.sccs:
             self.ids.restore(scc.ids)
             if scc.base is not None:
-                # A checkpoint covers all ids below it. Sources differ in where they execute NOPs, so some never arrive.
+                # Count all ids that the checkpoint covers. Some of them would never arrive, since sources differ in
+                # where they execute NOPs.
                 self.ids.resume(scc.base.executed)
 
     def is_complete(self) -> bool:

@@ -7,9 +7,9 @@ whether it is a copy, so all replicas agree on that, also after a restart.
 
 The memory is bounded. A batch is named by its *origin*, the replica whose clients sent it, by the origin's
 *incarnation*, which grows with each restart, and by a number that grows. For each origin a window of numbers below the
-highest is kept. A batch below the window may be a copy, so it is refused as well. If its origin still waits for it, it
-tells the clients that it was not applied. A batch of an earlier incarnation is refused too: its numbers are forgotten,
-and its clients lost their connections with the restart.
+highest is kept. A batch below the window may be a copy, so it is refused as well. If the origin still waits for that
+batch, it tells the clients that the batch was not applied. A batch of an earlier incarnation is refused too: its
+numbers are forgotten, and its clients lost their connections with the restart.
 """
 
 from __future__ import annotations
@@ -39,12 +39,13 @@ class Dedup:
     """Remembers which batches the log up to index `upto` has decided, and turns later copies into NOPs."""
 
     def __init__(self, decided: Decided, numbers: int) -> None:
-        """The window of each origin has that many `numbers`."""
+        """`numbers` is the size of the window: how many batch numbers are remembered for each origin."""
         self._numbers = numbers
         self._all = (1 << numbers) - 1
         self.upto = decided.upto
         self.refused = set(decided.refused)
-        """The indices of batches that were decided before or came too late, as far as the log still has them."""
+        """The indices of the entries that were turned into NOPs, because their batch was decided before or came too
+        late. Compacted indices are dropped."""
         self._rows: dict[ReplicaId, tuple[int, int, int]] = {
             origin: (incarnation, highest, int.from_bytes(seen, "little"))
             for origin, incarnation, highest, seen in decided.rows
@@ -93,7 +94,7 @@ class Dedup:
             highest = name.number
             seen = 1
         elif name.number > highest:
-            # A step beyond the window empties it. The check avoids shifting by an enormous number.
+            # A step beyond the window empties the window. `min` avoids shifting by an enormous number.
             seen = (seen << min(name.number - highest, self._numbers) | 1) & self._all
             highest = name.number
         else:

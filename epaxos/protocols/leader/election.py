@@ -19,8 +19,8 @@ from epaxos.protocols.leader.messages import TimeoutNow
 
 ELECTION: Final = "election"
 DOUBLINGS_MAX: Final = 3
-"""The most doublings of the election timeout after failed elections. Small: on links longer than any that was measured,
-no candidate waits long enough to win. Large: after a long partition elections are slow."""
+"""The most doublings of the election timeout after failed elections. If it is too small, no candidate waits long enough
+to win on links that are slower than any measured one. If it is too large, elections are slow after a long partition."""
 
 
 class Election(abc.ABC):
@@ -61,7 +61,8 @@ class Election(abc.ABC):
         if self.state.quorum == 1:
             self.campaign(is_invited=True)
         elif self.state.is_first and not self.state.term:
-            self.campaign(is_invited=False)  # not invited: the others may have elected a leader by now
+            # Campaign as if not invited, since the others may have elected a leader by now.
+            self.campaign(is_invited=False)
         else:
             self._rest()
 
@@ -101,7 +102,7 @@ class Election(abc.ABC):
         self._failures = 0
 
     def on_sending(self, peer: ReplicaId) -> None:  # noqa: B027
-        """Take note that a long message of `peer` is arriving at this candidate. A subclass may wait longer for it."""
+        """Record that a large message of `peer` is arriving at this candidate. A subclass may wait longer for it."""
 
     def wake(self, timer: Timer) -> None:
         """Handle a timer of the election."""
@@ -142,7 +143,10 @@ class Election(abc.ABC):
         return peer == self.state.leader
 
     def peer_up(self, peer: ReplicaId) -> None:
-        """Ask the peer again. End the timeout soon if earlier elections failed: they may have lacked this link."""
+        """Ask the peer again.
+
+        If earlier elections failed, end the timeout soon, since they may have lacked this link.
+        """
         self.state.unlinked.discard(peer)
         self.ask((peer,))
         if self.state.leader is None and self._failures:
@@ -160,7 +164,7 @@ class Election(abc.ABC):
     def _on_campaign(self, peer: ReplicaId) -> None:
         """Cease to follow `peer`, which asks for a later term and so has resigned.
 
-        The bytes of a leader's long message count as heartbeats. Say that A resigns and campaigns while it sends B a
+        The bytes of a leader's large message count as heartbeats. Say that A resigns and campaigns while it sends B a
         snapshot. B would go on hearing "its leader", and would ignore every candidate until the snapshot had ended.
         """
         if peer == self.state.leader:
@@ -182,7 +186,8 @@ class Election(abc.ABC):
     def follow(self, term: int, leader: ReplicaId | None = None) -> None:
         """Be a follower in `term`, which is this one or a later one.
 
-        A leader runs no election timer. So a deposed one starts it, or it would never campaign if no successor came.
+        A leader runs no election timer. So a deposed leader starts the timer, or it would never campaign if no
+        successor came.
         """
         state = self.state
         deposed = state.role is Role.LEADER
@@ -201,7 +206,8 @@ class Election(abc.ABC):
     def on_timeout_now(self, peer: ReplicaId, message: TimeoutNow) -> None:
         """Begin an election at once, as the leader asked, unless this replica lacks the links to win it.
 
-        The election deposes a working leader even if it fails. So a late request of an earlier term is ignored too.
+        The election deposes a working leader even if the election fails. For the same reason, a late request of an
+        earlier term is ignored.
         """
         state = self.state
         can_win = state.n - len(state.unlinked) >= state.election_quorum

@@ -155,8 +155,8 @@ class Entries(abc.ABC):
         """The index of the last entry before the log. It is committed, and has executed here."""
         first = entry_key(base.behind + 1)
         self._erased = base.behind
-        """The records of entries up to this index are deleted. The others up to the base will be, a few at a time, so
-        that no sync takes long. A restart goes on at the first record that is left."""
+        """The records of entries up to this index are deleted. The remaining records up to the base are deleted a few
+        at a time, so that no sync takes long. A restart goes on at the first record that is left."""
         for key, _ in scan_garbage(view, b"l", first):
             self._erased = int.from_bytes(key[1:], "big") - 1
             break
@@ -185,7 +185,7 @@ class Entries(abc.ABC):
         """Return the indices of the entries that cannot follow the snapshot with this base."""
 
     def terms(self, upto: int) -> list[tuple[int, int]]:
-        """Return `Summary.terms`, which only a log that is compared by its terms has."""
+        """Return `Summary.terms`. The list is empty unless the log is compared by its terms."""
         return []
 
     def get(self, index: int) -> Entry | None:
@@ -282,16 +282,16 @@ class Log(Entries):
         """True if the entry at `index` has that term. All entries before it are then equal too (log matching).
 
         That is so because a term has one leader, which fills each index once, and a replica takes an entry only after
-        the same predecessor as there. Entries before the base are unknown, so a late message about them matches
-        nothing.
+        the same predecessor as in the leader's log. Entries before the base are unknown, so a late message about them
+        matches nothing.
         """
         return self.base <= index <= self.last and self.term(index) == term
 
     def agreeing(self, index: int, term: int) -> int:
         """Return the highest index up to `index` whose term is not above `term`.
 
-        Beyond it this log certainly differs from one that has `term` at `index`. Each step skips whole terms. All logs
-        agree at the base, so it is never lower.
+        Beyond that index, this log certainly differs from a log that has `term` at `index`. Each step skips whole
+        terms. All logs agree at the base, so the result is never below the base.
         """
         index = max(min(index, self.last), self.base)
         run = bisect_right(self._starts, index) - 1
@@ -303,7 +303,10 @@ class Log(Entries):
         return index
 
     def contradicting(self, base: Base) -> range:
-        """Return all entries after the base, unless this log has the base: they would follow another history."""
+        """Return all entries after the base, unless this log has the base entry.
+
+        Without that entry, the later ones would continue another history than the snapshot's.
+        """
         return range(0) if self.holds(base.behind, base.term) else range(base.behind + 1, self.last + 1)
 
     # -- changes

@@ -17,7 +17,7 @@ from epaxos.protocols.interface import NEVER
 from epaxos.protocols.leader.entries import Entry
 
 ENTRY_BYTES: Final = 128
-"""The cost of an entry besides its batch. It bounds the number of tiny entries."""
+"""The bytes that an entry counts for in the window, besides its batch. This bounds the number of tiny entries."""
 
 
 def page(entries: Iterable[tuple[int, Entry]], page_bytes: int) -> Iterator[tuple[int, Entry, bool]]:
@@ -52,7 +52,10 @@ class Window:
         self._slack_us = slack_us
 
     def is_open(self) -> bool:
-        """True if one more entry may be sent. Its size does not count, or one above the window could never leave."""
+        """True if one more entry may be sent.
+
+        The entry's own size does not count, or an entry that is larger than the window could never leave.
+        """
         return self._flight_bytes < self._limit_bytes
 
     def first_bytes(self) -> int:
@@ -74,8 +77,9 @@ class Window:
             _, size, sent_us = self._flight.popleft()
             self._flight_bytes -= size
             took_us = now_us - sent_us
-            # The smallest window causes no queue, so a delay there means a slower route or disk. That time is the new
-            # standard. By the old one every acknowledgement would be late, and the window would never grow again.
+            # The smallest window causes no queue, so a delay there means a slower route or disk. The delay then becomes
+            # the new fastest time. By the old fastest time, every acknowledgement would be late, and the window would
+            # never grow again.
             if took_us < self._fastest_us or self._limit_bytes == self._least_bytes:
                 self._fastest_us = took_us
             if took_us > self._fastest_us + max(self._fastest_us, self._slack_us):
@@ -84,7 +88,7 @@ class Window:
                 self._limit_bytes = min(self._limit_bytes + size, self._most_bytes)
 
     def restart(self) -> None:
-        """Count everything in flight as lost, and begin with the smallest window: a full queue may have dropped it."""
+        """Count everything in flight as lost, and begin with the smallest window: a full queue may be the cause."""
         self._flight.clear()
         self._flight_bytes = 0
         self._limit_bytes = self._least_bytes

@@ -29,7 +29,8 @@ from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import Forward
 
 DOUBLINGS_MAX: Final = 2
-"""The most doublings of the wait between copies. Small: copies feed congestion. Large: a loss costs more."""
+"""The most doublings of the wait before a batch is sent again. If it is too small, the copies feed congestion. If it is
+too large, a loss costs more time."""
 
 
 @dataclass(slots=True)
@@ -64,7 +65,8 @@ class Forwarding:
         self._renewed = 0
         """The last term in which batches of earlier terms were sent again."""
         self._latest = 0, 0
-        """The monotonic times at which this replica's last decided batch was first sent, and was decided."""
+        """Two monotonic times for this replica's last decided batch: when it was first sent, and when it was
+        decided."""
 
     def start(self) -> None:
         """Grant the whole window. No client waits for the batches of earlier incarnations."""
@@ -89,7 +91,8 @@ class Forwarding:
         state = self.state
         name = own.batch.name
         if state.dedup.knows(name):
-            # The batch is undecided, so `Dedup` knows it only as too old to remember, and refuses every copy of it.
+            # The batch is not decided yet. So `Dedup` can know it only as too old to remember, and will refuse every
+            # copy of it.
             self._settle(own, Rejected("busy", "it was lost on its way, and too many later batches were decided"))
             return
         if state.leader is None or (state.is_leader and not self.lead.accepting):
@@ -110,7 +113,7 @@ class Forwarding:
             self.lead.append(own.batch)
         else:
             self.forwarded += 1
-            # the leader's log makes a forwarded batch durable, not this disk
+            # Do not wait for this disk: the leader's log makes a forwarded batch durable.
             state.send((state.leader,), Forward(payload=own.batch), NOTHING)
 
     def on_forward(self, peer: ReplicaId, message: Forward) -> None:
@@ -151,7 +154,7 @@ class Forwarding:
             self._again(lambda own: True)
 
     def tick(self) -> None:
-        """Send batches that were never sent, and those undecided for an election timeout, with back-off.
+        """Send the batches that were never sent, and those that are undecided after an election timeout, with back-off.
 
         A leader does not acknowledge a Forward. So only this wait repairs a loss on a link that stays up.
         """
@@ -161,7 +164,10 @@ class Forwarding:
             self._again(lambda own: self._due_us(own, wait_us) <= now_us)
 
     def on_queue(self) -> None:
-        """Put off the copies while the leader's link is full. The entries of the open batches may be in its queue."""
+        """Put off sending batches again, because the link from the leader is full.
+
+        The entries of the open batches may already be in that link's queue.
+        """
         self._latest = self._latest[0], self.state.now.mono_us
 
     def _due_us(self, own: Own, wait_us: int) -> int:
@@ -194,7 +200,7 @@ class Forwarding:
         self.state.note("commit", index=index, batch=batch)
 
     def executed(self, ids: tuple[InstanceId, ...]) -> None:
-        """Return the credit of this replica's executed batches. Until then even decided ones take memory."""
+        """Return the credit of this replica's executed batches. A batch takes memory until it has executed."""
         own = self._running.intersection(id_.slot for id_ in ids)
         self._running -= own
         if own:

@@ -23,8 +23,8 @@ from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 
 ROUNDS_MAX: Final = 8
-"""The most rounds in flight for reads. Small: a read waits for a round to end before its own begins. Large: nearly
-every read has heartbeats of its own."""
+"""The most rounds in flight for reads. If it is too small, a read waits for a round to end before its own round begins.
+If it is too large, nearly every read has heartbeats of its own."""
 
 
 class _Round(NamedTuple):
@@ -42,7 +42,8 @@ class Reads:
         self.state = state
         self.lead = lead
         self.open: dict[BatchNumber, int] = {}
-        """This replica's reads without an index, oldest first, each with the monotonic time of its request, or 0."""
+        """This replica's reads that have no index yet, oldest first. Each has the monotonic time of its request, or 0
+        if no leader was known."""
         self._waiting: list[BatchNumber] = []
         """At the leader: the reads that wait for the next round to begin."""
         self._rounds: deque[_Round] = deque()
@@ -64,7 +65,7 @@ class Reads:
             if state.is_leader:
                 self._waiting.append(name)
             elif state.leader is not None:
-                # a request reveals nothing that must be on disk first
+                # Do not wait for the disk: a request reveals nothing that must be durable.
                 ask = ReadIndex(incarnation=name.incarnation, number=name.number)
                 state.send((state.leader,), ask, NOTHING)
         if state.is_leader:
@@ -147,7 +148,7 @@ class Reads:
         if asker == self.state.me:
             self._serve(name, index)
         else:
-            # the index is committed, so a quorum has it on disk
+            # Do not wait for this disk: the index is committed, so a quorum has it on disk.
             ok = ReadIndexOK(incarnation=name.incarnation, number=name.number, index=index)
             self.state.send((asker,), ok, NOTHING)
 

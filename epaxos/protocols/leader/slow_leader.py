@@ -3,10 +3,12 @@
 Such a leader is still heard, so no election timeout ends. Nor can it hand over: it does not know the links between its
 followers, and its request would wait in the same queues. So a follower *shuns* it: it holds back all events of that
 link, and campaigns as if the link had broken. That is safe, since a network may delay any message. The follower takes
-the held events as soon as it knows another leader, or else after a few election timeouts. So none is sent twice.
+the held events as soon as it knows another leader, or else after a few election timeouts. So the leader need not send
+any of them again.
 
 An idle link looks prompt, but may be as narrow as the leader's. An election would then only send a burst once more. So
-each attempt begins with a *probe*: the follower sends padding to the others, and goes on only if its pings stay prompt.
+each attempt begins with *padding*: the follower sends useless bytes to the other followers, and goes on only if its
+pings to them stay prompt.
 """
 
 from __future__ import annotations
@@ -23,18 +25,19 @@ from epaxos.protocols.leader.messages import Padding
 
 SHUN: Final = "shun"
 PATIENCE_US: Final = 17_000_000
-"""The time for which a follower bears a slow leader. Small: a short burst costs an election, after which its rest is
-sent again. Large: clients wait longer."""
+"""How long a follower bears a slow leader. If it is too small, a short burst costs an election, after which the rest of
+the burst is sent again. If it is too large, clients wait longer."""
 DOUBLINGS_MAX: Final = 3
-"""Each attempt doubles the patience, this often at most."""
+"""Each attempt to replace a leader doubles `PATIENCE_US` for the next attempt, at most this many times."""
 MEMORY_US: Final = 600_000_000
-"""The time for which an attempt counts, and for which the leader that it has replaced is not preferred."""
-PROBE_US: Final = 3_000_000
-"""The length of a probe. No ping may take half of it."""
+"""How long an attempt is remembered for that doubling, and how long a replaced leader is not preferred."""
+WATCH_US: Final = 3_000_000
+"""How long a follower watches its pings after it has sent padding. No ping may take more than half of this time."""
 PADDED_US: Final = 4_000_000
-"""A probe has the bytes that the slow leader sends in this time. So links pass that are about twice as wide."""
+"""The padding has as many bytes as the slow leader sends in this time. So a link passes the test if it is about twice
+as wide as the leader's."""
 PADDING: Final = Padding(data=bytes(1 << 13))
-"""It is below `outbox.LARGE_BYTES`, or the link would drop all copies but one."""
+"""One message of padding. It is smaller than `outbox.LARGE_BYTES`, or the link would drop all copies but one."""
 SHUN_TIMEOUTS: Final = 4
 """The time for which a leader is shunned, in election timeouts. It allows for a split vote."""
 
@@ -47,18 +50,20 @@ class SlowLeader:
         self.elect = elect
         self.forward = forward
         self.held: list[Event] = []
-        """The events of the shunned leader, or none if it is not shunned. They span `PATIENCE_US` at most."""
+        """The events that are held back from the shunned leader. Empty if no leader is shunned. They span `PATIENCE_US`
+        at most."""
         self.sending_us = -NEVER
         """The monotonic time at which the leader's link was last seen to be full."""
         self._leader: ReplicaId | None = None
-        """The last known leader. A full link may break now and then, so its count outlasts its term."""
+        """The last known leader. A full link may break now and then, so `_slow_us` for that leader outlasts its
+        term."""
         self._slow_us = 0
         """The time for which that leader was slow, less the time for which it was not."""
         self._sampled_us = 0
         self._prompt_us = 0
-        """The monotonic time at which that count was last 0."""
+        """The monotonic time at which `_slow_us` was last 0."""
         self._received_bytes = self._largest_bytes = 0
-        """The size of the batches that the leader has sent since, and that of the largest."""
+        """The total size of the batches that the leader has sent since `_prompt_us`, and the size of the largest."""
         self._is_padded = False
         self._awaited = 0, 0
         """An index whose commit is being timed, and the monotonic time at which the log ended there."""
@@ -67,12 +72,16 @@ class SlowLeader:
         self._was_linked = False
 
     def sample(self) -> None:
-        """Judge the leader. Each pong calls this: without pongs there is no quorum that could replace it."""
+        """Judge whether the leader is slow, and move an attempt to replace it on.
+
+        Each pong calls this. That is often enough: without pongs there is no quorum that could replace the leader.
+        """
         state = self.state
         now_us = state.now.mono_us
         passed_us = min(now_us - self._sampled_us, 2 * PING_US)
         self._sampled_us = now_us
-        if self.held or state.now.version < Padding.since:  # without padding, every probe would pass
+        # Without padding, every link would seem wide enough.
+        if self.held or state.now.version < Padding.since:
             return
         if self.is_replaced():
             self._leader = state.leader
@@ -88,19 +97,20 @@ class SlowLeader:
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
         if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
-                self._probe()
-        elif not state.is_outpaced(self._leader, FASTER * PROBE_US // 2):
+                self._send_padding()
+        elif not state.is_outpaced(self._leader, FASTER * WATCH_US // 2):
             self._slow_us = 0
-        elif now_us >= self._attempted_us + PROBE_US and self._is_slow():
+        elif now_us >= self._attempted_us + WATCH_US and self._is_slow():
             self._shun()
 
-    def _probe(self) -> None:
+    def _send_padding(self) -> None:
         state = self.state
         self._is_padded = True
         self._attempted_us = state.now.mono_us
         self._attempts += 1
         size_bytes = self._received_bytes * PADDED_US // (state.now.mono_us - self._prompt_us)
-        # A long batch counts only once it has arrived, so that rate can be far too low.
+        # A batch counts as received only once all of it has arrived. With large batches, the rate above can therefore
+        # be far too low. So send at least half the size of the largest batch.
         sizes = [self._largest_bytes, *(len(own.batch.data) for own in self.forward.open.values())]
         size_bytes = max(size_bytes, max(sizes) // 2)
         peers = tuple(peer for peer in state.others if peer != self._leader)
@@ -110,8 +120,8 @@ class SlowLeader:
     def _is_slow(self) -> bool:
         """True if the leader's link delays this replica far more than the links to an election quorum would.
 
-        Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong, so there the
-        wait for a commit counts, apart from what the disks explain.
+        Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong, so for that
+        direction the wait for a commit counts, less the time that the disks explain.
         """
         state = self.state
         now_us = state.now.mono_us
@@ -125,7 +135,10 @@ class SlowLeader:
         return state.is_outpaced(leader, wait_us)
 
     def on_message(self, event: Receive) -> None:
-        """Count a slow leader's bytes, or join the attempt of another follower. Followers talk only in elections."""
+        """Count the bytes from a slow leader, or join another follower's attempt to replace it.
+
+        Followers send each other messages only in elections, so a message from a follower shows such an attempt.
+        """
         if not self._slow_us:
             return
         if event.peer == self._leader:
@@ -146,7 +159,8 @@ class SlowLeader:
         self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
         state.forget_rtt(leader)
         self.elect.peer_down(leader)
-        # A second slow link would stretch the attempt to minutes. If it fails, this replica serves nobody meanwhile.
+        # Bound the attempt. A second slow link would stretch it to minutes, and if it fails, this replica serves nobody
+        # for that long.
         shun_us = min(SHUN_TIMEOUTS * state.election_us(), PATIENCE_US)
         state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + shun_us))
 

@@ -52,8 +52,9 @@ class History(BallotMember):
     def may_report_gap(self) -> bool:
         """Return True at most once in a heartbeat interval. The caller then reports the gap before an entry.
 
-        Say that 6 to 50 overtake entry 5. If each asked for it, late requests would make the leader send all 46 again
-        and again. If only the first did, the leader would hear nothing while they cross a slow link, and resign.
+        Say that 6 to 50 overtake entry 5. If each of them caused a request for entry 5, late requests would make the
+        leader send all 46 again and again. If only the first did, the leader would hear nothing while they cross a slow
+        link, and resign.
         """
         if self.now.mono_us < self._report_us:
             return False
@@ -79,7 +80,10 @@ class History(BallotMember):
         self._save_term(SYNCED_KEY)
 
     def survivor(self, others: Sequence[Self], executed: int) -> Self:
-        """Only a log with the last executed entry counts. Any other would not continue the state of this replica."""
+        """Return the state with the best log, among those that have this replica's last executed entry.
+
+        Any other log would not continue the state of this replica.
+        """
         states = [each for each in (self, *others) if each.log.holds(executed, self.log.term(executed))]
         return max(states, key=lambda state: state.rank)
 
@@ -108,7 +112,10 @@ class HistoryLeadership(BallotLeadership):
         return tuple(peer for peer in peers if peer not in self.synced)
 
     def _acknowledged(self, peer: ReplicaId, index: int, round_: int, *, counts: bool) -> None:
-        """Commit what the acknowledgement allows, and send more. One that does not count still makes room for more."""
+        """Commit what the acknowledgement allows, and send more.
+
+        An acknowledgement that does not count as a copy still makes room in the window.
+        """
         self._on_reply(peer, round_).agrees(index, self.state.now.mono_us, counts=counts)
         self.advance()
         self._pump(peer)
@@ -118,7 +125,7 @@ class HistoryLeadership(BallotLeadership):
 
 
 class HistoryView(LeaderView):
-    """Shows the term, and the one that the log is synced with."""
+    """Shows the term, and the term that the log is synced with."""
 
     SYNCED: ClassVar[str]
     """The protocol's word for the term that the log is synced with."""

@@ -26,7 +26,7 @@ class Leads(NamedTuple):
     term: int
     commits: int
     entries: Mapping[int, int]
-    """index -> the term that first proposed the entry, as far as the message shows the sender's log."""
+    """The term that first proposed each entry, by index, as far as the message shows the sender's log."""
 
 
 class Holds(NamedTuple):

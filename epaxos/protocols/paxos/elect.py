@@ -110,7 +110,7 @@ class Elect(BallotElection):
         of slot 9, and that part is lost while the part for slot 10 arrives. Slot 9 would look empty, and get a NOP in
         place of an acknowledged write.
 
-        A long report comes in pages, so that it does not overflow the link. The last message of a page `pauses`, and
+        A large report comes in pages, so that it does not overflow the link. The last message of a page `pauses`, and
         the proposer then asks for the next page.
         """
         if message.ballot != self._ballot or self._winning_seq:
