@@ -10,8 +10,8 @@ from typing import Any, ClassVar, final
 from epaxos.machines.interface import DurableStateMachine, VersionedMachine
 
 
-# With inheritance, Python would refuse `class Stock(VersionedMachine, DatabaseMachine)`, which is what a
-# `DurableStateMachine` with versions becomes when its base class is replaced.
+# `DatabaseMachine` is registered as a `VersionedMachine`, and does not inherit from it. So a program may name both as
+# bases, as in `class Stock(VersionedMachine, DatabaseMachine)`. With inheritance, Python would refuse that order.
 @VersionedMachine.register
 class DatabaseMachine(DurableStateMachine):
     """A `VersionedMachine` whose whole state is in one database with transactions, through any driver.

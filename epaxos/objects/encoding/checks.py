@@ -166,7 +166,10 @@ class SnapshotCheck(Losses):
     refuse = lose
 
     def doubt(self, why: str) -> None:
-        """Warn of the first doubt."""
+        """Warn of a value that would come back with a difference which may be harmless.
+
+        Only the first such value of a snapshot causes a warning.
+        """
         if warn := self._warn:
             self._warn = None
             warn(why)
