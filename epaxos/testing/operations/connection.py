@@ -51,7 +51,7 @@ class Socket(trio.abc.Stream, Transport):
         """Pairs of the time of arrival and the data. Empty data ends the input."""
         self._free_us = 0
         """The time at which a slow path has taken all data so far."""
-        self._is_open = True
+        self.is_open = True
         self._is_broken = False
         self._is_held = False
         self._is_woken = False
@@ -72,14 +72,14 @@ class Socket(trio.abc.Stream, Transport):
 
     def lose(self) -> None:
         """Break this end only. The other end keeps the connection, and hears nothing more."""
-        self._is_open = False
+        self.is_open = False
         self.end("Connection timed out")
 
     def close(self) -> None:
         """Close this end. Data in flight still arrives."""
-        if self._is_open:
+        if self.is_open:
             self._send(b"")
-            self._is_open = False
+            self.is_open = False
             self.end()
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
@@ -138,7 +138,7 @@ class Socket(trio.abc.Stream, Transport):
         await trio.lowlevel.checkpoint()
 
     def _check(self) -> None:
-        if not self._is_open:
+        if not self.is_open:
             raise trio.ClosedResourceError("this end was closed")
         if self._is_broken:
             raise trio.BrokenResourceError("Connection reset by peer")

@@ -238,6 +238,7 @@ class World:
         host = process.host
         async with self._client(host, cluster) as client, trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_writing, client, host, cluster)
+            nursery.start_soon(self._keep_giving_up, client, host, cluster)
             self.clients[host] = client
             await execute_replica(objects.program if Feature.OBJECT in self.features else self._program, process, words)
             del self.clients[host]
@@ -288,6 +289,20 @@ class World:
             elif Feature.LOCKS in self.features and self.noise.random() < 0.4:
                 await cluster.ledger.take_token(client, host)
             await trio.sleep(self.noise.choice([0.02, 1, 2, 3]) * self.noise.random())
+
+    async def _keep_giving_up(self, client: Caller, host: Host, cluster: Cluster) -> None:
+        """Let a few callers share the client now and then. Each gives up after a time of its own."""
+
+        async def call() -> None:
+            with trio.move_on_after(self.noise.choice([0, 0.02, 0.1, 1]) * self.noise.random()):
+                await self.noise.choice([cluster.ledger.append, cluster.ledger.read])(client, host)
+
+        await trio.sleep(2 * self.noise.random())
+        async with trio.open_nursery() as nursery:
+            while not self.is_calm:
+                for _ in range(self.noise.randint(1, 3)):
+                    nursery.start_soon(call)
+                await trio.sleep(8 * self.noise.random())
 
     async def writes(self, host: Host) -> bool:
         """True if a write at this host succeeds now."""

@@ -23,6 +23,8 @@ from epaxos.testing.operations.hosts import PROCESS, Host, Process, Release
 from epaxos.testing.operations.ledger import demand
 from epaxos.testing.operations.world import World
 
+Propose = Callable[..., Awaitable[bytes]]
+
 SERVES_WITHIN_S: Final = 30
 """The time after the last fault within which every site must serve, and a change must be made."""
 RECONNECTS_S: Final = 4
@@ -154,15 +156,18 @@ class Life(World):
         finally:
             PROCESS.reset(before)
 
-    async def write(self, replica: epaxos.Replica, size_bytes: int = 0) -> bool:
-        """Append a new item to some key, and return True. Spaces fill the command to that size. Raises as `propose`."""
+    async def write(self, replica: epaxos.Replica, size_bytes: int = 0, propose: Propose | None = None) -> bool:
+        """Append a new item to some key, and return True. Spaces fill the command to that size. Raises as `propose`.
+
+        By default it calls `replica.propose`, with `retry_s` for every third item.
+        """
         journal, key = self.journal, self.noise.choice(KEYS)
         journal.sent.append(item := f"{key}{len(journal.sent)}")
         after = next(reversed(journal.due(key)), "")
+        if propose is None:
+            propose = partial(replica.propose, retry_s=25 if len(journal.sent) % 3 == 0 else None)
         try:
-            command = item.encode().ljust(size_bytes)
-            retry_s = 25 if len(journal.sent) % 3 == 0 else None
-            result = (await replica.propose(command, writes=[key.encode()], retry_s=retry_s)).decode()  # as `append`
+            result = (await propose(item.encode().ljust(size_bytes), writes=[key.encode()])).decode()  # as `append`
         except epaxos.Rejected:
             check_alive()
             journal.rejected.add(item)
