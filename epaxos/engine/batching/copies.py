@@ -40,7 +40,8 @@ class Copies:
                 continue
             if first < at:
                 yield slice_.cut(first, at - first)
-            retry, first = slice_.cut(at, 1), at + 1
+            retry = slice_.cut(at, 1)
+            first = at + 1
             if earlier is None:
                 self._answer(retry, stamp)
             else:

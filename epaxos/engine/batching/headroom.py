@@ -37,7 +37,8 @@ class Headroom:
         self.refusal: Rejected | None = None
         self.passes: Callable[[bytes], bytes] = read_mask
         """This and `refusal` are those of `MemoryPressure`."""
-        self._queue, self._in_flight = queue, in_flight
+        self._queue = queue
+        self._in_flight = in_flight
         self._taken_bytes = 0
         """The memory of the large slices that are in flight, or that this pass has admitted."""
         self._largest: dict[int, tuple[int, CommandSlice]] = {}
@@ -125,7 +126,8 @@ class Headroom:
     def _halve(self, slice_: CommandSlice) -> Sequence[CommandSlice]:
         first, second = slice_.halves()
         first_bytes = len(first.packed) + self._queue.context.growth(first.packed)
-        first.growth, second.growth = 0, max(slice_.growth - first_bytes, 0)
+        first.growth = 0
+        second.growth = max(slice_.growth - first_bytes, 0)
         self._queue.replace(slice_, (first, second))
         return first, second
 
