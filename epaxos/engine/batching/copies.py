@@ -30,7 +30,8 @@ class Copies:
     def sift(self, slice_: CommandSlice, must_log: bool) -> Iterator[CommandSlice]:
         """Answer the retries in a new slice whose outcome is known, and yield its other commands in order.
 
-        A retry that has to wait is a slice of its own. `must_log` is that of the `Submit`.
+        A retry whose earlier copy is in flight is yielded as a slice of its own, so that only it waits. With
+        `must_log`, a retry is not answered here even if its outcome is known.
         """
         first = 0
         for at, stamp in self._sessions.repeated(stamps_of(slice_.packed, 0)):
@@ -51,7 +52,11 @@ class Copies:
             yield slice_.cut(first, slice_.count - first) if first else slice_
 
     def holds(self, retry: CommandSlice) -> bool:
-        """True while the earlier copy is in flight. Afterwards answer the retry, unless that copy has had no effect."""
+        """True if a retry must still wait, because its earlier copy is in flight.
+
+        Once that copy has executed, the retry gets its outcome here. If the copy has had no effect, the retry keeps its
+        waiter, and is proposed like any other command.
+        """
         assert retry.earlier_copy is not None
         name, stamp = retry.earlier_copy
         if retry.waiter is not None and name in self._batches:

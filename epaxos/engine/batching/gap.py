@@ -19,7 +19,10 @@ from typing import Final
 from epaxos.engine.submission import Limits
 
 AGES: Final = 2
-"""The gap is `batch_age_us` with `batch_inflight` undecided batches, and each further one adds so many times that."""
+"""With `batch_inflight` undecided batches, the gap is `batch_age_us`.
+
+Each further undecided batch adds this many times `batch_age_us`.
+"""
 LAGS: Final = 20
 """The gap also grows by so many times the lag. A decision waits for a processor at each of its steps."""
 GAP_MAX_US: Final = 125_000
@@ -42,7 +45,7 @@ class Gap:
         """The time from which the present gap counts. It is at most `AHEAD_US` before the last pass."""
 
     def woke(self, late_us: int) -> None:
-        """Record how late a timer has fired. One long pause, as for a snapshot, counts no more than a short one."""
+        """Record how late a timer has fired. The lag is capped, or one stall for a snapshot would dominate it."""
         lag_us = min(max(0, late_us - ON_TIME_US), GAP_MAX_US // LAGS)
         self._lag_us += (lag_us - self._lag_us) // LAG_TIMERS
 
@@ -55,5 +58,5 @@ class Gap:
         return min(GAP_MAX_US, limits.batch_age_us * (1 + AGES * excess) + LAGS * self._lag_us)
 
     def closed(self, now_us: int, ends_us: int) -> None:
-        """Begin the next gap, after a pass that has closed batches. The last one was to end at `ends_us`."""
+        """Begin the next gap, after a pass that has closed batches. The previous gap was to end at `ends_us`."""
         self.began_us = min(now_us, max(ends_us, self.began_us, now_us - AHEAD_US))

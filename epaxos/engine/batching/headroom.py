@@ -31,18 +31,19 @@ class Headroom:
 
     def __init__(self, queue: Queue, in_flight: InFlight) -> None:
         self.share_bytes = 0
-        """The share, or 0 without a memory limit."""
+        """The memory that this replica's large slices in flight may need together, or 0 without a memory limit."""
         self.has_room: Callable[[int], bool] = lambda size_bytes: True
         """See `MemoryFull.has_room`."""
         self.refusal: Rejected | None = None
+        """The rejection of commands that may need memory, or None while no replica is at its memory limit."""
         self.passes: Callable[[bytes], bytes] = read_mask
-        """This and `refusal` are those of `MemoryPressure`."""
+        """Returns a byte for each command: 1 if `refusal` does not apply to it."""
         self._queue = queue
         self._in_flight = in_flight
         self._taken_bytes = 0
         """The memory of the large slices that are in flight, or that this pass has admitted."""
         self._largest: dict[int, tuple[int, CommandSlice]] = {}
-        """For each connection, the unanswered slice of writes that needs most for one command, after that amount."""
+        """For each connection: the most bytes that its unanswered writes need per command, and the slice with them."""
 
     def begin_pass(self) -> None:
         """Forget the slices that have been answered since the last pass over the queue."""
@@ -55,7 +56,7 @@ class Headroom:
         return self._lack(self._queue.context.growth(packed), 0) if self.share_bytes else None
 
     def fitting(self, slice_: CommandSlice) -> bytes:
-        """Return a byte for each of the reads that `lack` has rejected: 1 for the smallest, which fit together.
+        """Choose as many reads of a slice as fit in memory together, smallest first. Return a byte for each: 1 or 0.
 
         It is not enough that each fits alone, since no reply is sent before the turn ends.
         """
@@ -103,8 +104,8 @@ class Headroom:
         """Return what a slice may need once the earlier commands of its connection have executed.
 
         A client pipelines a `ZUNIONSTORE` and a hundred copies of its result. The copies have no source yet, so their
-        estimate is 0. Each therefore counts as much as the union. A second half also keeps its part of the estimate of
-        the whole, which has followed the keys from command to command.
+        estimate is 0. Each therefore counts as much as the union. The second half of a halved slice also keeps its
+        part of the whole slice's estimate, which has allowed for the keys that the first half creates.
         """
         each_bytes = self._largest.get(slice_.connection_id, (0,))[0] if added_bytes else 0
         feared_bytes = max(slice_.growth, each_bytes * slice_.count)
