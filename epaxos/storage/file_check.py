@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
 from pathlib import Path
+from typing import Final
 
 import lmdb
 from lmdb.verify import VerifyError, verify
@@ -19,6 +21,11 @@ from epaxos.errors import StorageError
 from epaxos.runtime import system
 from epaxos.storage.datafile import DATA_FILE, HEAD_BYTES, check_length, has_unknown_format
 from epaxos.storage.identity import LOST
+
+_LONG_HEADER: Final = re.compile(r"freeDB DB: overflow page \d+ header mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
+_LONG_NODE: Final = re.compile(r"freeDB DB: page \d+ node \d+ overflow op_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
+_LONG_TREE: Final = re.compile(r"freeDB DB: walked (\d+) overflow pages, record says (\d+)")
+"""The verifier's findings about the page counts of the free list. Only LMDB 1.0 has such a count in a node."""
 
 
 def check_file(directory: Path, *, only_reads: bool = False) -> None:
@@ -38,7 +45,7 @@ def check_file(directory: Path, *, only_reads: bool = False) -> None:
                 )
         check_length(directory)
         findings = verify(os.fspath(file))  # type: ignore[no-untyped-call]
-        finding = next((each for each in findings if _matters(each, only_reads=only_reads)), "")
+        finding = next((each for each in _without_spare_pages(findings) if _matters(each, only_reads=only_reads)), "")
         finding = finding or _hidden_key(directory)
     except (VerifyError, struct.error, RecursionError, lmdb.CorruptedError, lmdb.InvalidError) as error:
         finding = str(error)
@@ -50,6 +57,24 @@ def check_file(directory: Path, *, only_reads: bool = False) -> None:
         finding = "the disk cannot read a page that LMDB needs (EIO)"
     if finding:
         raise StorageError(f"{directory}: the records are damaged: {DATA_FILE}: {finding}. So {LOST}")
+
+
+def _without_spare_pages(findings: list[str]) -> list[str]:
+    """Leave out the findings about spare pages of the free list, if all counts of these pages agree.
+
+    LMDB's `mdb_freelist_save` may shorten a long record in place, and the record then keeps its pages. The `_bigdata`
+    of `lmdb.verify` expects exactly as many pages as the value needs. A flipped bit in one count still is a finding,
+    since LMDB would free pages that are in use.
+    """
+
+    def excess(pattern: re.Pattern[str]) -> list[int]:
+        return [int(match[1]) - int(match[2]) for match in map(pattern.fullmatch, findings) if match]
+
+    spare = excess(_LONG_HEADER)
+    if not spare or min(spare) < 0 or excess(_LONG_TREE) != [-sum(spare)] or excess(_LONG_NODE) not in ([], spare):
+        return findings
+    patterns = _LONG_HEADER, _LONG_NODE, _LONG_TREE
+    return [each for each in findings if not any(pattern.fullmatch(each) for pattern in patterns)]
 
 
 def _matters(finding: str, *, only_reads: bool) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import struct
+from contextlib import nullcontext
 from pathlib import Path
 
 import lmdb
@@ -17,6 +18,10 @@ from epaxos.storage.records import commit, frame
 PAGE = 4096
 FREE_ROOT_AT, ROOT_AT, LAST_PAGE_AT = 80, 128, 136
 """The offsets of the two roots, and of the number of the last page, in a meta page of LMDB 0.9."""
+FREE_PAGES_AT = 64
+"""The offset of the free list's count of overflow pages, in a meta page."""
+PAGES_AT = 12
+"""The offset of the count of pages in the header of an overflow page."""
 
 
 def filled(path: Path) -> bytearray:
@@ -81,3 +86,33 @@ def test_the_lmdb_file_check_passes_a_file_in_which_only_a_value_is_damaged(tmp_
     data = filled(tmp_path)
     (tmp_path / DATA_FILE).write_bytes(data.replace(frame(b"key0250", bytes(100)), b"x" * 104))
     check_file(tmp_path)
+
+
+def with_a_spare_page(path: Path) -> tuple[bytearray, int]:
+    """Shorten a record of the free list from two pages to one, as LMDB does. Return the file and its offset."""
+    keys = [b"%d" % n for n in range(40)]
+    with lmdb.open(str(path), map_size=1 << 28, sync=False, lib_version=0) as env:
+        commit(env, dict.fromkeys(keys, bytes(65_000)))
+        commit(env, dict.fromkeys(keys) | {b"kept": b"value"})
+    data = bytearray((path / DATA_FILE).read_bytes())
+    root = root_offset(data, FREE_ROOT_AT)
+    node = root + struct.unpack_from("<H", data, root + 16)[0]
+    record = root_offset(data, node + 16)
+    assert data[record + PAGES_AT] == 2
+    struct.pack_into("<I", data, node, 8 * (1 + 500))
+    struct.pack_into("<Q", data, record + 16, 500)
+    return data, record
+
+
+@pytest.mark.parametrize(
+    ("in_header", "in_tree", "passes"), [(2, 2, True), (3, 2, False), (2, 3, False), (2, 1, False), (0, 0, False)]
+)
+def test_the_lmdb_file_check_passes_a_spare_page_of_the_free_list_if_both_counts_have_it(
+    tmp_path: Path, in_header: int, in_tree: int, passes: bool
+) -> None:
+    data, record = with_a_spare_page(tmp_path)
+    data[record + PAGES_AT] = in_header
+    data[FREE_PAGES_AT] = in_tree
+    (tmp_path / DATA_FILE).write_bytes(data)
+    with nullcontext() if passes else pytest.raises(StorageError, match="the records are damaged"):
+        check_file(tmp_path)
