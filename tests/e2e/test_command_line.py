@@ -205,6 +205,16 @@ async def test_a_replica_stops_in_order_when_asked(file: Path, number: signal.Si
         assert await process.wait() == 0
 
 
+async def test_a_replica_stops_in_order_despite_further_signals(file: Path) -> None:
+    address = Config.load(file).replicas[0].client
+    async with replica(file) as process, await trio.open_tcp_stream(address.host, address.port) as stream:
+        await stream.send_all(b"PING\r\n*2\r\n")  # the drain waits for the rest of this command
+        await stream.receive_some()
+        for number in signal.SIGTERM, signal.SIGHUP, signal.SIGINT:
+            process.send_signal(number)
+        assert await process.wait() == 0
+
+
 async def test_with_json_a_replica_says_everything_on_stdout(file: Path) -> None:
     words = replica_words(file, "--json")
     process = await trio.lowlevel.open_process(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
