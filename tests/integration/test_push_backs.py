@@ -158,3 +158,17 @@ async def test_a_push_back_to_another_type_is_logged(autojump_clock, nursery):
     site.replica.answer(2)
     await settled()
     assert "elements_lost" in site.said.getvalue()
+
+
+async def test_a_push_back_that_no_batch_can_hold_is_logged_and_given_up(autojump_clock, world):
+    for _ in range(3):
+        await ask(world.call("CA"), "append upload", bytes(500_000))
+    script = b"return redis.call('rpush', KEYS[2], redis.call('getdel', KEYS[1]))"
+    assert await ask(world.call("CA"), "eval", script, "2 upload jobs") == ONE
+    await trio.sleep(1)
+    await (worker := world.call("IR")).send_all(words("brpop jobs 0"))
+    await trio.sleep(0.005)
+    await worker.aclose()
+    await trio.sleep(1)
+    assert "elements_lost" in world.said.getvalue()
+    assert not world.gateways["IR"].blocked_clients.holds_elements

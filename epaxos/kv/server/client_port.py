@@ -60,6 +60,7 @@ async def serve_store(
 
     async def drain(scope: trio.CancelScope) -> None:
         await gateway.drain()
+        gateway.blocked_clients.close()
         for each in at_gateway:
             each.cancel()
         scope.cancel()
