@@ -1,4 +1,4 @@
-"""One attempt for all tasks that need its result: a connection, or a session."""
+"""A step that several tasks need, such as making a connection or opening a session."""
 
 from __future__ import annotations
 
@@ -8,35 +8,81 @@ from typing import Generic, TypeVar
 
 import trio
 
-from epaxos.errors import EpaxosError
+from epaxos.errors import EpaxosError, Rejected
 
 T = TypeVar("T")
+Spawn = Callable[[Callable[[], Awaitable[None]]], object]
+"""Runs a function in a new task."""
 
 
 class Attempt(Generic[T]):
-    """Calls `make` for one task at a time. Tasks that came before a call began share its failure.
+    """Calls `make` in a task of its own, one call at a time, and gives the result to all tasks that have waited.
 
-    Otherwise the last of many tasks would wait until the calls of all others have failed, one after the other.
+    The call goes on when its callers are cancelled. Say that the nearest replica is frozen, so that connecting to the
+    next one takes 1 s, and that each caller gives up after 0.5 s. If the call ended with its caller, the client would
+    never connect.
+
+    Tasks that came before a call began also share its failure. Otherwise the last of many tasks would wait until the
+    calls of all others have failed, one after the other.
     """
 
-    def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
+    def __init__(self, make: Callable[[], Awaitable[T]], spawn: Spawn) -> None:
         self.lock = trio.Lock()
-        """Held during a call."""
+        """The waiting tasks pass it one by one, so that they go on in the order in which they came."""
         self._make = make
-        self._begun = 0
-        self._failure: EpaxosError | None = None
-        """The error of the last call, or None if it has not failed."""
+        self._spawn = spawn
+        self._latest: _Run[T] | None = None
 
     async def result(self) -> T:
-        """Return what `make` returns. Raises its EpaxosError."""
-        begun = self._begun
+        """Return what `make` returns, or raise its error."""
+        earlier = self._latest
+        was_running = earlier is not None and not earlier.ended.is_set()
         async with self.lock:
-            if self._failure is not None and self._begun > begun:
-                raise copy(self._failure)
-            self._begun += 1
-            self._failure = None
-            try:
-                return await self._make()
-            except EpaxosError as error:
-                self._failure = copy(error)  # without the traceback, which refers to this object
-                raise
+            await self.wait_ended()
+            run = self._latest
+            if run is None or (run is earlier and (run.error is not None or not was_running)):
+                run = _Run(self._make)
+                self._spawn(run.run)
+                self._latest = run
+                await self.wait_ended()
+            if run.error is not None:
+                # Raising gives an error a traceback, which would refer to this object and to the frames of one task.
+                raise copy(run.error) if isinstance(run.error, EpaxosError) else run.error
+            return run.value
+
+    async def wait_ended(self) -> None:
+        """Return when the latest call has ended."""
+        if self._latest is not None and not self._latest.ended.is_set():
+            await self._latest.ended.wait()
+
+    async def abort(self) -> None:
+        """Cancel the latest call, and wait for its end even if the caller is cancelled."""
+        if self._latest is not None:
+            self._latest.scope.cancel()
+            with trio.CancelScope(shield=True):
+                await self.wait_ended()
+
+
+class _Run(Generic[T]):
+    """One call of the function of an `Attempt`."""
+
+    value: T
+
+    def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
+        self.scope = trio.CancelScope()
+        self.ended = trio.Event()
+        self.error: Exception | None = Rejected("closed", "the client was left while it connected")
+        """None once the call has returned. The first value remains if the call is cancelled."""
+        self._make = make
+
+    async def run(self) -> None:
+        try:
+            with self.scope:
+                self.value = await self._make()
+                self.error = None
+        except EpaxosError as error:
+            self.error = copy(error)  # without the traceback, which refers to this object
+        except Exception as error:  # noqa: BLE001  # the waiting tasks raise it
+            self.error = error
+        finally:
+            self.ended.set()

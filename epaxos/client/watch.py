@@ -7,13 +7,15 @@ that the watcher has not heard of. So the first change on each connection names 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import copy_context
 from typing import Final, NamedTuple
 
 import hiredis
 import trio
 
+from epaxos.client.attempt import Attempt
 from epaxos.client.commands import Key
 from epaxos.client.failover import QUESTION, SUSPECT_S
 from epaxos.client.link import encode, failure
@@ -58,6 +60,11 @@ async def watch(route: Route, prefix: Key) -> AsyncIterator[AsyncIterator[Change
         await watcher.aclose()
 
 
+def _spawn(function: Callable[[], Awaitable[None]]) -> None:
+    """A watch has no nursery, since a portal begins it in one task and ends it in another. `aclose` ends the task."""
+    trio.lowlevel.spawn_system_task(function, context=copy_context())
+
+
 class _Watcher(AsyncIterator[Change]):
     """The changes of the keys with a prefix."""
 
@@ -73,26 +80,39 @@ class _Watcher(AsyncIterator[Change]):
         """When data was last sent or received."""
         self._beat_s = 0.0
         """When the last command was sent that takes a quorum."""
+        self._receiving = Attempt(self._receive, _spawn)
+        """It outlasts a caller that polls with a short timeout, as connecting and failure detection take longer."""
 
     async def aclose(self) -> None:
-        """Close the connection."""
-        stream, self._stream = self._stream, None
+        """Stop receiving, and close the connection."""
+        await self._receiving.abort()
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        stream = self._stream
+        self._stream = None
+        self._reader = hiredis.Reader()
         if stream is not None:
             await trio.aclose_forcefully(stream)
 
     async def __anext__(self) -> Change:
         while True:
-            while self._stream is None:
-                await self._connect()
             word = self._reader.gets()
             if word is False:
-                await self._read()
+                await self._receiving.result()
             elif isinstance(word, hiredis.ReplyError):
                 await self._refused(failure(word))
             elif word[0] == b"psubscribe":
                 return Change(None)
             elif word[0] == b"pmessage":
                 return Change(word[2].removeprefix(_OF_KEY), word[3].decode())
+
+    async def _receive(self) -> None:
+        """Take the next step towards more data for `_reader`."""
+        if self._stream is None:
+            await self._connect()
+        else:
+            await self._read()
 
     async def _connect(self) -> None:
         """Connect to the first replica that can be reached, however long that takes. Raises WrongReplica."""
@@ -103,7 +123,7 @@ class _Watcher(AsyncIterator[Change]):
                 raise
             except Rejected:
                 await trio.sleep(PAUSE_S)
-        self._reader, self._asked = hiredis.Reader(), True
+        self._asked = True
         self._since_s = self._beat_s = trio.current_time()
         await self._send(self._begin)
 
@@ -117,7 +137,7 @@ class _Watcher(AsyncIterator[Change]):
                 data = await self._stream.receive_some(_READ_BYTES)
             except trio.BrokenResourceError:
                 data = b""
-            self._reader.feed(bytes(data))  # before the next checkpoint, where the caller may be cancelled
+            self._reader.feed(bytes(data))
             self._asked, self._since_s = False, trio.current_time()
             nursery.cancel_scope.cancel()
         if data is None and not self._asked:
@@ -154,7 +174,7 @@ class _Watcher(AsyncIterator[Change]):
 
     async def _leave(self) -> None:
         self._route.failed(self._at)
-        await self.aclose()
+        await self._disconnect()
 
     async def _send(self, data: bytes) -> None:
         assert self._stream is not None

@@ -250,7 +250,9 @@ async def test_many_tasks_at_once(cluster: Cluster) -> None:
         assert cluster.calls == ["CA"]
 
 
-async def test_the_reply_to_a_cancelled_command_is_discarded(cluster: Cluster) -> None:
+async def test_the_reply_to_a_cancelled_command_is_discarded(
+    cluster: Cluster, autojump_clock: trio.testing.MockClock
+) -> None:
     async with pair(cluster) as (kv, stream), trio.open_nursery() as nursery:
         with trio.CancelScope() as scope:
             scope.cancel()

@@ -15,7 +15,9 @@ from epaxos.client.route import FOLLOW_S, WrongReplica
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import AddressUnavailable, Rejected
+from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.gateway import Gateway
+from epaxos.net.endpoint import DRAIN_MAX_S
 from tests.conftest import MakeConfig
 from tests.support.client_ports import Ports, learner, serving
 from tests.support.fake_replica import FakeReplica, request
@@ -92,6 +94,19 @@ async def test_a_removed_voter_closes_its_connections_and_says_why(
                 await kv.get("k")
             await cluster.replicas["CA"].add_members("IR")
             assert await kv.incr("n") == 1
+
+
+async def test_a_removed_voter_logs_the_element_that_it_could_not_push_back(
+    autojump_clock: MockClock, make_config: MakeConfig, ports: Ports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(config := make_config(3)) as cluster, ports.client(config, "IR", retry_ms=0) as kv:
+        await kv.execute("RPUSH", "jobs", "job")
+        with trio.move_on_after(0.005):
+            await kv.execute("BLPOP", "jobs", 0)
+        monkeypatch.setattr(BlockedClients, "_submit", lambda _, push, *args: push.fail(0, 1, Rejected("busy")))
+        await cluster.replicas["CA"].remove_members("IR")
+        await trio.sleep(DRAIN_MAX_S)
+        assert cluster.events("IR", "elements_lost")
 
 
 async def test_a_client_prefers_voters_to_a_declared_read_replica(
