@@ -30,7 +30,7 @@ NOISE_US: Final = 2_000
 BEHIND_MAX_MS: Final = 60_000
 """If a clock is more than this behind the time of an executed batch, it is wrong, however old that batch is."""
 DISPUTE_MS: Final = 60_000
-"""Clocks that differ by more have not merely drifted apart: one of them is wrong."""
+"""Clocks that differ by more than this have not merely drifted apart: one of them is wrong."""
 
 
 class ClusterClock:
@@ -170,6 +170,7 @@ class ClusterClock:
         """
         theirs_us = self._offsets_us.values()
         offsets_us = sorted((now.wall_us - now.mono_us, *theirs_us) if self._votes else theirs_us)
-        if len(offsets_us) < self._majority:  # among fewer clocks, a wrong one could decide the time
+        # Among fewer clocks than a majority, one wrong clock could decide the time.
+        if len(offsets_us) < self._majority:
             return None
         return offsets_us[(len(offsets_us) - 1) // 2], offsets_us[len(offsets_us) // 2]

@@ -117,9 +117,8 @@ class Intake:
         the same name, and both are promoted. Command 1 of one client would pass for a retry of the other's, and get its
         result.
         """
-        if (
-            SessionId.of_key(unpack_commands(packed)[0][0].key).origin == NO_MEMBER
-        ):  # any learner may have given that name
+        if SessionId.of_key(unpack_commands(packed)[0][0].key).origin == NO_MEMBER:
+            # The name has no member id, so any other learner may have given the same name.
             return Rejected("busy", "the session was named before this replica's promotion: open it again")
         if len(self._applier.sessions) < self._limits.sessions:
             return None

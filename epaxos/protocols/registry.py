@@ -45,7 +45,8 @@ class ProtocolSpec(NamedTuple):
     """Maps the first letter of the protocol's record keys to their contents. `storage.prefixes` has the letters that
     are taken."""
     seeds: Mapping[int, int] = {}
-    """Maps a cluster size to its share of the simulator's seeds. Without any, the protocol runs only if it is named."""
+    """Maps a cluster size to its share of the simulator's seeds. A protocol without any share is simulated only if it
+    is asked for by name."""
     contended: str = ""
     """For a protocol in which conflicts cost time: the name of a function that maps round-trip times to (fixed quorum,
     latencies of hot keys)."""
@@ -169,7 +170,7 @@ ZAB: Final = RAFT._replace(
 PROTOCOLS: Final = {spec.name: spec for spec in (EPAXOS, RAFT, PAXOS, VR, ZAB)}
 DEFAULT_PROTOCOL: Final = EPAXOS.name
 BASELINES: Final = (EPAXOS.name, RAFT.name)
-"""One protocol without a leader and one with. Comparisons take these unless they are told otherwise."""
+"""One protocol without a leader, and one with a leader. Comparisons use these two by default."""
 GROUP: Final = "epaxos.protocols"
 FREE_CODES: Final = range(112, 192)
 """The message codes that are left to packages."""

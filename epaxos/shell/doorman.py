@@ -58,7 +58,7 @@ def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterato
             while (seconds := read_s()) >= LOOK_S:
                 reply = f"-{IN_A_READ}{round(1e3 * seconds)} ms\r\n".encode()
                 for port in ports:
-                    with suppress(OSError):  # no more connections wait
+                    with suppress(OSError):  # `accept` raises when no connection waits
                         while len(nursery.child_tasks) < CONNECTIONS_MAX:
                             nursery.start_soon(_answer, port.accept()[0], reply, tls, pace)
                 await trio.sleep(ACCEPT_S)

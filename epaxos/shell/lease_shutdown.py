@@ -44,4 +44,5 @@ async def give_up_leases(driver: Driver | None) -> None:
         driver.post(GiveUpLeases(outcome := _Outcome(), driver.now_us() + GIVE_UP_US))
         with trio.move_on_after(GIVE_UP_US / 1e6):
             await outcome.is_known.wait()
-            await trio.sleep(roster.longest_rtt_us / 1e6)  # closing the links could drop the last messages
+            # Wait a round trip, since closing the links could drop the last messages.
+            await trio.sleep(roster.longest_rtt_us / 1e6)

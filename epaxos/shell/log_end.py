@@ -59,7 +59,8 @@ class LogEnd:
         the same timestamp as the search may precede a write that it should cover."""
         self._read: Proposal | None = None
         if key is not None and dispatcher.is_opaque and driver.cluster_version >= NO_QUERY_SINCE:
-            with suppress(Rejected):  # the key is longer than any command's
+            # A key that is too long for any command is rejected. A freshness read is then used.
+            with suppress(Rejected):
                 packed = pack_commands(dispatcher.secret, [opaque_query(NO_QUERY, reads=[key])])
                 self._read = Proposal(1)
                 deadline_us = self._began_us + self._timeout_us

@@ -61,7 +61,8 @@ class OwnCommands:
         self.undecided_s = self._count(self.undecided_s, outstanding.undecided > 0)
         self.unanswered_s = self._count(self.unanswered_s, outstanding.unanswered > 0)
         needs_write = self.undecided_s > self._timeout_s and not outstanding.undecided and not outstanding.queued
-        if needs_write or (self.stall_s and not any(outstanding)):  # reads cannot end a stall of writes
+        # Waiting reads cannot show that a stall of writes has ended.
+        if needs_write or (self.stall_s and not any(outstanding)):
             opening = pack_open(self._secret, self._engine.new_session().as_private())
             self._submit(Submit(self, 0, opening, 1, now_us() + round(self._timeout_s * 1_000_000)))
 

@@ -14,7 +14,8 @@ from epaxos.errors import MachineError
 from epaxos.shell.driver import Driver
 
 OFFER_S: Final = 30.0
-"""How long a fetch or a verification may go without progress, once a voter has announced a snapshot of this format."""
+"""How long a fetch or a verification may go without progress, once a voter has announced a snapshot in the format of
+this code."""
 LOOK_S: Final = 0.05
 
 

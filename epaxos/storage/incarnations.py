@@ -87,13 +87,14 @@ def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord) -> tuple[Dis
 
 
 def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
-    """Raise StorageError when the data file is missing, empty or damaged, unless a first start may end like that."""
+    """Raise StorageError if the data file is missing, empty or damaged, unless a first start was interrupted."""
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else None
     if size_bytes and identity.incarnation:
         check_file(path)
     elif size_bytes and not _can_be_opened(path):
-        file.unlink()  # left by a power cut during the first start: this replica has never sent anything
+        # A power cut during the first start has left this file. It can go, since this replica has never sent anything.
+        file.unlink()
     elif not size_bytes and not may_lack:
         raise _refusal(path, "are missing" if size_bytes is None else "are empty")
 

@@ -30,7 +30,7 @@ _DAMAGED: Final = b"damaged"
 """The marker that replaces a damaged value. It is recognized by identity, so an equal value is not damaged."""
 
 _TORN_BYTES: Final = 4
-"""The size of a write batch's checksum. A torn write leaves either only these bytes, or all others."""
+"""The size of a write batch's checksum. A simulated torn write leaves either only these bytes, or only the rest."""
 
 
 class MemoryDisk(Store):

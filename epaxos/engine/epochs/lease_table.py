@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 LEASES_SINCE: Final = 4
 """The cluster version that a lease table needs."""
 PREFIXES_MAX: Final = 64
-"""The most prefixes of a table. Every voter compares each written key with them."""
+"""The most prefixes in a table. The bound is low, since every voter compares each written key with every prefix."""
 PREFIX_BYTES_MAX: Final = 256
 LEASE_MIN_US: Final = 50_000
 LEASE_MAX_US: Final = 60_000_000
@@ -75,7 +75,7 @@ class LeaseTable(NamedTuple):
     """
 
     prefixes: tuple[LeasedPrefix, ...]
-    """The rows, at least one. A configuration without any has no table."""
+    """The rows of the table, at least one. A configuration without leased prefixes has no table."""
     lease_us: int = LEASE_US
     """The longest time for which a decided write waits for a leaseholder.
 

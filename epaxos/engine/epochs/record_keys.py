@@ -31,12 +31,12 @@ Records = dict[bytes, bytes | None]
 
 
 def epoch_key(kind: bytes, epoch: int) -> bytes:
-    """Return the first key of that kind in an epoch."""
+    """Return the first key of an epoch's records of one `kind`, such as `VOTES`."""
     return kind + epoch.to_bytes(4, "big")
 
 
 def pulled_key(scc: int, id_: InstanceId | None = None) -> bytes:
-    """Return the key of a batch in a pulled SCC, or that of its base."""
+    """Return the key of the batch `id_` in a pulled SCC. Without an id, return the key of the SCC's base."""
     key = b"ep" + scc.to_bytes(8, "big")
     return key if id_ is None else key + bytes([id_.lane]) + id_.slot.to_bytes(8, "big")
 

@@ -30,7 +30,7 @@ class Cleaner:
     """The deletions of one replica. After a restart they start over, and find only what is left."""
 
     def __init__(self, epoch_log: EpochLog, step_bytes: int) -> None:
-        """One step reads at most `step_bytes` to find its keys."""
+        """`step_bytes` is the most that one step reads to find the keys that it deletes."""
         self._step_bytes = step_bytes
         self._epoch_log = epoch_log
         self._ranges: deque[tuple[bytes, bytes] | None] = deque()
@@ -84,6 +84,6 @@ class Cleaner:
 
 def _ranges_of(epoch: Epoch) -> list[tuple[bytes, bytes]]:
     found = [(epoch_key(kind, epoch.number), epoch_key(kind, epoch.number + 1)) for kind in (VOTES, STAGED)]
-    if not epoch.number:  # the protocol's keys in epoch 0 have no prefix of the epoch
+    if not epoch.number:  # in epoch 0, the protocol's keys have no epoch prefix
         found += [(letter, bytes([letter[0] + 1])) for letter in spec_of(epoch.configuration.protocol).prefixes]
     return found

@@ -28,7 +28,8 @@ from epaxos.messages import MAX_PART_BYTES
 from epaxos.protocols.interface import NEVER
 
 WriteName = tuple[InstanceId, BatchNumber]
-"""A write in messages: its id and its batch. The id is not enough, since a new leader may put another batch there."""
+"""The name of a write in messages: its id and its batch number. The id alone is not enough, since a new leader may put
+another batch at that id."""
 
 _NAME: Final = struct.Struct("<HQHQQ")
 NAMES_MAX: Final = MAX_PART_BYTES // 2 // _NAME.size
@@ -57,7 +58,7 @@ class _Waiting:
     """A decided write or revocation that some leaseholder has not seen."""
 
     unseen: int
-    """The leaseholders that have sent no `Seen` for it."""
+    """The leaseholders that have sent no `Seen` for this write."""
     proceed: Callable[[], None]
     is_revocation: bool
     until_us: int

@@ -42,11 +42,12 @@ class BackupRange(NamedTuple):
     snapshot_manifest: SnapshotManifest | None
     """The snapshot with which the backup begins, or None if it has the whole log."""
     is_disputed: bool
-    """True if another voter has reported a different state for that snapshot, and no majority has decided."""
+    """True if another voter has reported a different state for the backup's snapshot, and no majority has decided."""
     last_scc: int
     """The number of the SCC, a group of commands that execute together, with which the backup ends."""
     cursor: int
-    """The cursor of that SCC. The log can be read once `Turn.delivered` has reached it."""
+    """The cursor at the end of `last_scc`. The backup can read the log once `Turn.delivered` has reached this
+    cursor."""
     size_bytes: int
     """An estimate of the size of the snapshot and the log together."""
     newest_ms: int
@@ -171,7 +172,10 @@ class Backups(Sleeper):
         self.wake_us = NEVER
 
     def pin(self, item: Pin) -> None:
-        """Begin or renew the pins of a backup. They expire otherwise, so a dead backup cannot hold back compaction."""
+        """Begin or renew the pins of a backup.
+
+        Pins that are not renewed expire, so a dead backup cannot hold back compaction.
+        """
         if item.owner == self._memory_owner:
             self.wake_us = self._now_us() + PIN_US
             return

@@ -28,7 +28,10 @@ class MemoryCopy:
 
     @property
     def is_ready(self) -> bool:
-        """False while the machine's database has yet to commit the state. That needs only this replica's disk."""
+        """False while the machine's database has yet to commit the frozen state.
+
+        That commit needs only this replica's disk, and no quorum.
+        """
         return self._cutting is None or self._applier.unviewed is None
 
     def parts(self) -> Iterator[bytes]:

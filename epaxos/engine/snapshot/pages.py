@@ -1,9 +1,9 @@
 """Pages: the form in which the history of a plain log travels with a snapshot, and is stored by its receiver.
 
-A *page* has consecutive batches that follow one checkpoint, as CBOR [[batch, [void place, …]], …]. It is cut into
-parts, each of which begins with `_HEAD`. So each part names its own place in the history, and the receiver builds its
-index from the parts as they arrive. The first page and the last are empty. They name the checkpoints between which
-nothing is missing.
+A *page* has consecutive batches that follow one checkpoint, as CBOR [[batch, [void place, …]], …]. A *void place* is
+the position in its batch of a command that had no effect. A page is cut into parts, each of which begins with `_HEAD`.
+So each part names its own place in the history, and the receiver builds its index from the parts as they arrive. The
+first page and the last are empty. They name the checkpoints between which nothing is missing.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def cut(
 
 
 def empty_page(at: Mark) -> bytes:
-    """Return the one part of the first page, or of the last."""
+    """Return the only part of an empty page. A history begins and ends with such a page."""
     return _HEAD.pack(at.checkpoint, at.commands, at.size_bytes, 0, 1) + cbor.dumps([])
 
 
@@ -75,19 +75,19 @@ class Index:
         self._marks: dict[int, Mark] = {}
 
     def add(self, number: int, part: bytes) -> None:
-        """Take the part of this number."""
+        """Add the part `number` to the index."""
         checkpoint, commands, size_bytes, *_ = _HEAD.unpack_from(part)
         mark = Mark(checkpoint, commands, size_bytes, number)
         self._marks[checkpoint] = min(mark, self._marks.get(checkpoint, mark))
 
     @property
     def marks(self) -> list[Mark]:
-        """The places of those pages, oldest first."""
+        """The mark of the first page after each checkpoint, oldest first."""
         return sorted(self._marks.values())
 
 
 class Pages(NamedTuple):
-    """Stored pages. Their commands have the cursors that precede those of the replica's own log."""
+    """The stored pages of a fetched history. Their commands have the cursors just before the replica's own log."""
 
     marks: Sequence[Mark]
     """The marks of the first pages after some of the checkpoints. The other checkpoints are found by a search in the

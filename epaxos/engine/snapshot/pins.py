@@ -32,7 +32,10 @@ class Pins:
         self._held[peer] = number, now_us + lasts_us
 
     def advance(self, peer: PeerId, number: int) -> None:
-        """Move the pin of `peer`, if it has one, forward to a checkpoint that it has reached. That is not a renewal."""
+        """Move the pin of `peer`, if it has one, forward to a checkpoint that it has reached.
+
+        The pin's expiry time stays as it is.
+        """
         if peer in self._held:
             held, until_us = self._held[peer]
             self._held[peer] = max(held, number), until_us

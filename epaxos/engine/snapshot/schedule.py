@@ -27,12 +27,13 @@ from epaxos.protocols.interface import NEVER
 RANKS: Final = 4
 """A replica waits for 1/RANKS of an interval longer for each replica that comes before it in the rotation."""
 LARGE_BYTES: Final = 512
-"""Commands of this size on average are replayed several times as fast as small ones, byte for byte."""
+"""Commands count as *large* if their average size is at least this. Byte for byte, they are replayed several times as
+fast as small commands."""
 LARGE_SNAPSHOTS: Final = 8
 """With large commands, the log may grow to this many times the snapshot's size between two checkpoints."""
 LARGE_INTERVAL_BYTES: Final = 1 << 27
-"""The bound on that longer interval, and so on the replay. An operator who lowers `limits.checkpoint_bytes` below its
-default asks for a short log, and gets no longer interval."""
+"""The bound on the longer interval for large commands, and so on the replay after a restart. The longer interval does
+not apply if an operator lowers `limits.checkpoint_bytes` below its default, since that asks for a short log."""
 STALE_SHARE: Final = 8
 """A peer that fetches gets a new snapshot if the log after the last snapshot exceeds both `checkpoint_bytes` and
 1/STALE_SHARE of that snapshot. Writing a new one is then faster than sending and executing that log."""
@@ -123,7 +124,7 @@ class Schedule(Sleeper):
         # interval, without another wait for this replica's turn in the rotation.
         if not self._proposed_bytes:
             due_bytes += self._rank * interval // RANKS
-        # A replica that lags is about to execute a peer's checkpoint. Its own would be a needless second one.
+        # A replica that lags is about to execute a peer's checkpoint, so a checkpoint of its own would be needless.
         if not self.is_wanted and (self._applier.logged_bytes < due_bytes or self._lags()):
             return False
         self.is_wanted = False

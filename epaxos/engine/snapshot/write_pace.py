@@ -18,7 +18,8 @@ STEP_US: Final = 4_000
 IDLE_US: Final = 50_000
 """A replica is idle after this time without a command."""
 IDLE_STEPS: Final = 16
-"""The number of steps that one turn takes at disk speed. A command that arrives meanwhile waits for that turn."""
+"""How many steps of `limits.snapshot_step_bytes` one turn writes at disk speed. A command that arrives meanwhile waits
+for that turn."""
 UNSYNCED_BYTES: Final = 1 << 20
 """Steps wait while this much of the snapshot is not durable. The sync of a command queues behind it."""
 UNTHROTTLED_FACTOR: Final = 4

@@ -89,7 +89,8 @@ class Election(abc.ABC):
         ping takes milliseconds, but without a leader A's clients would still wait for all of that timeout.
         """
         base_us = self._base_us()
-        if self._timeout_us >= 4 * base_us:  # jitter alone must not cut a timeout short
+        # The factor of 4 keeps mere jitter from cutting a timeout short.
+        if self._timeout_us >= 4 * base_us:
             self._timeout_us = base_us + self._timeout_us % base_us
             self._set_timer()
 

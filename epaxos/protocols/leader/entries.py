@@ -44,7 +44,7 @@ BASE_VERSION: Final = 1
 SUMMARY_KEY: Final = b"fs"
 """The key of the `Summary`. Value: CBOR [upto, [[index, term], …], decided]."""
 SUMMARY_SINCE: Final = 6
-"""The cluster version from which on it is written."""
+"""The cluster version from which on the `Summary` is written."""
 
 
 class Entry(NamedTuple):

@@ -44,9 +44,9 @@ class Own:
     term: int = 0
     """The term in which the batch was last appended or forwarded."""
     first_us: int = 0
-    """The monotonic time at which the batch was first sent in that term."""
+    """The monotonic time at which the batch was first sent in `term`."""
     doublings: int = 0
-    """The number of retransmissions in that term, up to `DOUBLINGS_MAX`."""
+    """How often the batch was sent again in `term`, counted up to `DOUBLINGS_MAX`."""
 
 
 class Forwarding:

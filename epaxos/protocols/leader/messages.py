@@ -32,7 +32,7 @@ class ReadIndex(Message):
 
 @message(38)
 class ReadIndexOK(Message):
-    """Leader to the replica that asked: the commit index when a majority still followed it."""
+    """Leader to the replica that asked: the commit index at a moment when a quorum still followed the leader."""
 
     incarnation: int = wire(NUMBER)
     number: int = wire(NUMBER)

@@ -36,7 +36,10 @@ class _Round(NamedTuple):
 
 
 class Reads:
-    """Gets a read index for the reads of this replica's clients. At the leader it also confirms those of all others."""
+    """Gets a read index for the reads of this replica's clients.
+
+    At the leader, it also confirms the followers' reads.
+    """
 
     def __init__(self, state: Member, lead: Leadership) -> None:
         self.state = state

@@ -155,7 +155,7 @@ class SlowLeader:
             return
         self._slow_us = 0
         self._was_linked = leader not in state.unlinked
-        # Timeouts follow the longest round trip. The slow one must not count until the election is over.
+        # Timeouts follow the longest round trip. So hold back the slow leader's round trip until the election is over.
         self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
         state.forget_rtt(leader)
         self.elect.peer_down(leader)

@@ -88,7 +88,7 @@ class LeaderView(View, abc.ABC):
 
     @property
     def cells(self) -> frozenset[Cell]:
-        """Every role with every message of the protocol's folder and of this one."""
+        """Every pair of a role and a message, for the messages of the protocol's own folder and of `leader/`."""
         homes = (f"{self.__module__.rpartition('.')[0]}.messages", Forward.__module__)
         names = [kind.__name__ for kind in TABLE.values() if kind.__module__ in homes]
         return frozenset(Cell(role, message) for role in self.ROLES.values() for message in names)

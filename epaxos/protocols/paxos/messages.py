@@ -19,8 +19,11 @@ class Prepare(Message):
 
 @message(65)
 class Promise(Message):
-    """Phase 1b, acceptor to proposer: its next vote from slot `first` on is for `slot`, cast in ballot `voted`. Without
-    a payload there is no further vote. After one that `pauses`, the proposer asks for the rest."""
+    """Phase 1b, acceptor to proposer: the acceptor's next vote from slot `first` on.
+
+    The vote is for `slot`, and was cast in ballot `voted`. Without a payload there is no further vote. After a message
+    that `pauses`, the proposer asks for the rest.
+    """
 
     ballot: int = wire(BALLOT)
     first: int = wire(SLOT)
@@ -32,7 +35,7 @@ class Promise(Message):
 
 @message(66)
 class Preempted(Message):
-    """Acceptor to the proposer of a lower ballot: it has promised `ballot`."""
+    """Acceptor to the proposer of a lower ballot: the acceptor has promised `ballot`."""
 
     ballot: int = wire(BALLOT)
 
@@ -50,7 +53,7 @@ class Accept(Message):
 
 @message(68)
 class Accepted(Message):
-    """Phase 2b, acceptor to leader: its disk has the leader's payloads in `slot`, and in all slots up to `upto`."""
+    """Phase 2b, acceptor to leader: the acceptor's disk has the leader's payloads in `slot`, and up to `upto`."""
 
     ballot: int = wire(BALLOT)
     slot: int = wire(SLOT)
@@ -71,7 +74,7 @@ class Chosen(Message):
 
 @message(70)
 class Missing(Message):
-    """Acceptor to leader: it lacks the slot after `upto`."""
+    """Acceptor to leader: the acceptor lacks the slot after `upto`."""
 
     ballot: int = wire(BALLOT)
     upto: int = wire(SLOT)

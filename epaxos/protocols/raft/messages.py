@@ -28,7 +28,7 @@ class RequestVote(Message):
 
 @message(33)
 class Vote(Message):
-    """Voter to candidate: its vote in `term`, or, if not granted, the term that it is in."""
+    """Voter to candidate: the vote in `term`. If it is not granted, `term` is the voter's own term."""
 
     term: int = wire(TERM)
     granted: bool = wire(BOOL)
@@ -51,8 +51,10 @@ class AppendEntries(Message):
 
 @message(35)
 class AppendOK(Message):
-    """Follower to leader: its log equals the leader's up to `index`. If not `ok`, it lacks that entry at `index`, and
-    the logs can agree up to `hint` at most."""
+    """Follower to leader: the follower's log equals the leader's up to `index`.
+
+    If not `ok`, the follower lacks the leader's entry at `index`, and the logs can agree up to `hint` at most.
+    """
 
     term: int = wire(TERM)
     ok: bool = wire(BOOL)

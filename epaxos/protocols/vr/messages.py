@@ -23,7 +23,7 @@ class Prepare(Message):
 
 @message(81)
 class PrepareOK(Message):
-    """Backup to primary: its status is normal in this view, and its disk has the log up to `op`."""
+    """Backup to primary: the backup is normal in this view, and its disk has the log up to `op`."""
 
     view: int = wire(TERM)
     op: int = wire(SLOT)
@@ -43,7 +43,7 @@ class Commit(Message):
 
 @message(83)
 class StartViewChange(Message):
-    """Any replica to all: it wants `view`. If that has `begun`, the sender has left all earlier views."""
+    """Any replica to all: the sender wants `view`. With `begun`, it has left all earlier views."""
 
     view: int = wire(TERM)
     begun: bool = wire(BOOL)
@@ -51,7 +51,7 @@ class StartViewChange(Message):
 
 @message(84)
 class DoViewChange(Message):
-    """Any replica to the new primary: its last normal view, the end of its log, and its commit number."""
+    """Any replica to the new primary: the sender's last normal view, the end of its log, and its commit number."""
 
     view: int = wire(TERM)
     normal: int = wire(TERM)
@@ -110,7 +110,7 @@ class NewState(Message):
 
 @message(90)
 class NewStateOK(Message):
-    """Backup to primary, for flow control: it has the log up to `op`, and is not yet normal in this view."""
+    """Backup to primary, for flow control: the backup has the log up to `op`, but is not normal in this view yet."""
 
     view: int = wire(TERM)
     op: int = wire(SLOT)

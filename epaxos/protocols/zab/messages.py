@@ -23,7 +23,10 @@ class Notification(Message):
 
 @message(97)
 class FollowerInfo(Message):
-    """A replica to the winner of this round of elections: its accepted epoch. Round 0 answers an outdated leader."""
+    """A replica to the winner of this round of elections: the sender's accepted epoch.
+
+    With round 0, it tells an outdated leader of that epoch instead.
+    """
 
     epoch: int = wire(TERM)
     round: int = wire(NUMBER)
@@ -38,7 +41,10 @@ class NewEpoch(Message):
 
 @message(99)
 class AckEpoch(Message):
-    """Follower to leader: its current epoch and last zxid. It also asks for a new synchronisation after a loss."""
+    """Follower to leader: the follower's current epoch and last zxid.
+
+    After a lost message, it also asks for a new synchronisation.
+    """
 
     epoch: int = wire(TERM)
     current: int = wire(TERM)
@@ -48,7 +54,7 @@ class AckEpoch(Message):
 
 @message(100)
 class Diff(Message):
-    """Leader to follower: its history has the follower's last zxid, and the proposals after that follow."""
+    """Leader to follower: the leader's history has the follower's last zxid, and the proposals after it follow."""
 
     epoch: int = wire(TERM)
     zxid_epoch: int = wire(TERM)
@@ -57,7 +63,10 @@ class Diff(Message):
 
 @message(101)
 class Trunc(Message):
-    """Leader to follower: its history lacks the follower's last zxid. The nearest one before is (`to_epoch`, `to`)."""
+    """Leader to follower: the leader's history lacks the follower's last zxid.
+
+    The nearest zxid before it that the leader has is (`to_epoch`, `to`).
+    """
 
     epoch: int = wire(TERM)
     zxid_epoch: int = wire(TERM)
@@ -104,7 +113,7 @@ class Proposal(Message):
 
 @message(106)
 class Ack(Message):
-    """Follower to leader: its disk has the history up to `counter`."""
+    """Follower to leader: the follower's disk has the history up to `counter`."""
 
     epoch: int = wire(TERM)
     counter: int = wire(SLOT)
