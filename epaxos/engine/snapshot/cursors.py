@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.engine.apply.log_position import Origin
 from epaxos.engine.snapshot.history import SALVAGE, History
 from epaxos.errors import LogTruncated
 
@@ -24,7 +25,7 @@ class CursorReader:
         """The cursor up to which the log is read. None until the checkpoint has executed here."""
         return 0 if self._awaits_disk else self.position
 
-    def take(self, history: History) -> list[LogEntry] | None:
+    def take(self, history: History, origin: Origin) -> list[LogEntry] | None:
         """Return the entries in the next page, or None at the end of the log. Raises LogTruncated."""
         if self.position is None:
             start = self._cursor_of_checkpoint(history)
@@ -41,7 +42,11 @@ class CursorReader:
         batches, self.position = history.read_intact(after)
         if self.position == after:
             return None
-        return [entry for logged in batches for entry in logged.entries(after) if entry.id]
+        found = [entry for logged in batches for entry in logged.entries(after) if entry.id]
+        stamp = (*origin, 0)
+        for entry in found:
+            entry._origin = stamp
+        return found
 
     def _cursor_of_checkpoint(self, history: History) -> int | None:
         if salvaged := history.salvaged_before(self._checkpoint):

@@ -1,0 +1,140 @@
+"""Reads the log after a position that is a text. `apply/log_position.py` has the format.
+
+A text is an envelope around a cursor, an offset or a checkpoint, and says which log those numbers belong to. A reader
+either continues exactly after it, or raises LogTruncated. Then `error.first` is a text too. It may repeat entries, and
+skips only entries that this replica cannot give.
+
+| the position of | at another disk | in a cluster with another id, as after a restore |
+|---|---|---|
+| one key | exact | exact if this log has its proof. Otherwise refused, and `first` is the start |
+| all keys | refused, and `first` is its checkpoint | refused, and `first` is the start |
+| a checkpoint | exact, with any key | refused, and `first` is the start |
+
+A position from another cluster counts as ahead of the log, so the caller refuses it only once a quorum has confirmed
+the log's end. Say that a replica has not joined the restored cluster yet, or has a file without its `cluster_id`. If it
+refused at once, a consumer would give up a good position.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from epaxos.engine.apply.applied_log import LogEntry
+from epaxos.engine.apply.log_position import OFFSET_BITS, Kind, Origin, Position, tag
+from epaxos.engine.snapshot.cursors import CursorReader
+from epaxos.engine.snapshot.history import DAMAGED, History
+from epaxos.engine.snapshot.offsets import KeyReader
+from epaxos.errors import LogTruncated
+from epaxos.storage.damage import SpoiledRecord
+
+_OTHER_LOG: Final = (
+    "the position is from before a restore, or from another cluster, and this log may have other entries before it. "
+    "Start from a snapshot, or from the beginning"
+)
+_OTHER_ORDER: Final = (
+    "the position is from another replica, or this replica has since got its entries in another order. `first` is the "
+    "checkpoint before it: drop the entries whose id the consumer has had"
+)
+
+
+def text_of_checkpoint(cluster: int, checkpoint: int) -> str:
+    """Return the position after a checkpoint, which holds at every replica and for every key."""
+    return Position(Kind.CHECKPOINT, cluster, checkpoint=checkpoint).text
+
+
+class TextReader:
+    """Finds the entries after a text. It has the methods of `KeyReader`, but its positions are texts."""
+
+    def __init__(self, text: str, key: bytes | None) -> None:
+        """Raises ValueError for a text that is damaged, or of another key."""
+        self.position = text
+        """The text after which reading continues. It changes only once this log is known to have the first text."""
+        self._start = Position.parse(text) if text else None
+        """The fields of the first text, until this log is known to have it."""
+        start = self._start or Position(Kind.CHECKPOINT, 0)
+        if start.kind is Kind.ALL_KEYS and key is not None:
+            raise ValueError("this position is from a loop over all keys, so `log` must get no `key`")
+        if start.kind is Kind.ONE_KEY and (key is None or tag(key) != start.scope):
+            raise ValueError("this position is from a loop over one key, so `log` must get the same `key`")
+        self._checkpoint = start.checkpoint
+        """Without a key: a checkpoint before which all entries are read."""
+        self._is_of_other_cluster = False
+        self._reader: CursorReader | KeyReader
+        if key is not None:
+            self._reader = KeyReader(key, start.offset, start.proof)
+        elif start.kind is Kind.ALL_KEYS:
+            self._reader = CursorReader(start.place, 0)
+        else:
+            self._reader = CursorReader(0, start.checkpoint)
+
+    @property
+    def cursor(self) -> int | None:
+        """The cursor up to which the log is read, or None until the first position has executed here."""
+        return None if self._is_of_other_cluster else self._reader.cursor
+
+    @property
+    def is_in_log(self) -> bool:
+        """True once the log is known to reach the first position."""
+        return self._reader.is_in_log
+
+    def take(self, history: History, origin: Origin) -> list[LogEntry] | None:
+        """Return the entries in the next page, or None at the end of the log. Raises LogTruncated, with texts."""
+        if (start := self._start) is not None:
+            self._is_of_other_cluster = start.cluster != origin.cluster and not start.proof
+            if self._is_of_other_cluster:
+                return None
+            if start.kind is Kind.ALL_KEYS and start.scope != origin.scope:
+                raise self.refusal(origin)
+        before = self._reader.position
+        try:
+            found = self._reader.take(history, origin)
+        except ValueError:  # the key's entries do not lead to that offset
+            raise self.refusal(origin) from None
+        except LogTruncated as error:
+            raise self._truncated(error, history, origin) from None
+        if self.is_in_log:
+            self._start = None
+        if (after := self._reader.position) is None or after == before:
+            return found
+        if isinstance(self._reader, CursorReader):
+            with suppress(SpoiledRecord):  # an earlier checkpoint only repeats more entries at another replica
+                self._checkpoint = max(self._checkpoint, history.checkpoint_at(after))
+        self.position = found[-1].position if found and found[-1].offset == after else self._text_at(after, origin)
+        return found
+
+    def refusal(self, origin: Origin) -> LogTruncated:
+        """Return the error for a first position that is not of this log."""
+        start = self._start
+        if start is not None and start.kind is Kind.ALL_KEYS and start.cluster == origin.cluster:
+            return self._error(text_of_checkpoint(origin.cluster, start.checkpoint), _OTHER_ORDER)
+        return self._error("", _OTHER_LOG)
+
+    def _truncated(self, error: LogTruncated, history: History, origin: Origin) -> LogTruncated:
+        """Return the error with texts for an error with numbers."""
+        if self._start is not None and self._start.cluster != origin.cluster:
+            return self.refusal(origin)  # the offset has no proof here, so the entries before it may be new too
+        if isinstance(self._reader, KeyReader) or error.cause == DAMAGED:
+            return self._error(self._text_at(error.first, origin), error.cause)
+        # After a fetch, the cursor `error.first` skips retained entries that the consumer may or may not have had.
+        if self._checkpoint >= history.first_checkpoint and error.after:
+            return self._error(text_of_checkpoint(origin.cluster, self._checkpoint), _OTHER_ORDER)
+        if self._checkpoint < history.first_checkpoint:
+            return self._error(text_of_checkpoint(origin.cluster, history.first_checkpoint), history.cause_of_loss)
+        return self.refusal(origin)  # the checkpoint is in the gap that a restore has left
+
+    def _text_at(self, place: int, origin: Origin) -> str:
+        if isinstance(self._reader, KeyReader):
+            return Position.of_offset(*origin, place).text
+        return Position(Kind.ALL_KEYS, *origin, self._checkpoint, place).text
+
+    def _error(self, first: str, cause: str) -> LogTruncated:
+        return LogTruncated(self.position, first, cause=cause, unit="position")
+
+
+def recent_text(history: History, origin: Origin, checkpoint: int, *, has_key: bool) -> str:
+    """Return a position from which a reader soon reaches the end. `checkpoint` is the last one that has executed."""
+    if has_key:  # its offsets are counted from a checkpoint
+        return Position.of_offset(*origin, checkpoint << OFFSET_BITS).text
+    cursor = history.durable_cursor
+    return Position(Kind.ALL_KEYS, *origin, history.checkpoint_at(cursor), cursor).text

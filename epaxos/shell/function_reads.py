@@ -1,0 +1,102 @@
+"""Submits the reads whose query is a function. `machines/functions.py` says how the function reaches the machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from inspect import iscoroutinefunction
+from typing import Any, Final, TypeVar
+
+import trio
+
+from epaxos.engine.batching.queue import no_quorum
+from epaxos.errors import Rejected, Unknown
+from epaxos.machines.functions import MUST_RETURN, FunctionRead
+from epaxos.machines.interface import PlainLog
+from epaxos.machines.opaque import NO_QUERY, QUERY_SINCE, opaque_query
+from epaxos.shell.dispatcher import Dispatcher
+from epaxos.shell.driver import Driver
+from epaxos.shell.retries import Retries, check_seconds
+
+T = TypeVar("T")
+
+_PLAIN_LOG: Final = "a plain log has no state machine for the function to read. Use `log(key=…, follow=False)`"
+_INCLUDED: Final = (
+    "only a state machine of your own can be read with a function. Read the store, a replicated object or SQLite "
+    "through its own client or handle"
+)
+_TOO_NEW: Final = (
+    f"a read with a function needs cluster version {QUERY_SINCE}. Upgrade all replicas, then run "
+    "`epaxos finish-upgrade`"
+)
+
+
+class FunctionReads:
+    """Makes those reads for one handle, across the incarnations of its replica."""
+
+    def __init__(self, dispatcher: Dispatcher, retries: Retries) -> None:
+        self._dispatcher = dispatcher
+        self._retries = retries
+        hosted = dispatcher.driver.hosted
+        self._waiting = {} if hosted is None else hosted.functions
+        """The read of each query that is under way."""
+        self._obstacle = ""
+        """Why this replica's machine cannot be read with a function, or an empty text."""
+        if hosted is None or not hosted.is_own:
+            self._obstacle = _PLAIN_LOG if isinstance(dispatcher.driver.machine, PlainLog) else _INCLUDED
+        self._is_version_reached = False
+
+    def attach(self, driver: Driver) -> None:
+        """Give the table to a new incarnation, which gets the reads that the last incarnation has not proposed."""
+        if driver.hosted is not None:
+            driver.hosted.functions = self._waiting
+
+    async def make(
+        self, function: Callable[[Any], T], reads: Iterable[bytes], stale: bool, retry_s: float | None
+    ) -> FunctionRead[T]:
+        """Return once the function has run. Its own exception is only in the result, so it causes no retry."""
+        if iscoroutinefunction(function):
+            raise TypeError(MUST_RETURN)
+        if self._obstacle:
+            driver = self._dispatcher.attached
+            if driver is not None and driver.missing_machine:
+                raise Rejected("closed", driver.missing_machine)
+            raise TypeError(self._obstacle)
+        read = FunctionRead(function)
+        if retry_s is None:
+            await self._attempt(read, reads, stale)
+        else:
+            check_seconds("retry_s", retry_s)
+            keys = reads if isinstance(reads, bytes | str) else tuple(reads)  # a generator would serve one attempt
+            await self._retries.read(lambda: self._attempt(read, keys, stale), retry_s)
+        return read
+
+    async def _attempt(self, read: FunctionRead[T], reads: Iterable[bytes], stale: bool) -> bytes:
+        """Ask once. The token is this attempt's own, so a query that executes after its attempt calls nothing."""
+        query = b"%b%d" % (NO_QUERY, self._dispatcher.new_connection_id())
+        entries = opaque_query(query, reads=reads)
+        if not (self._is_version_reached or stale):
+            await self._await_version()
+        self._waiting[query] = read
+        try:
+            await self._dispatcher.ask(entries, stale=stale)
+        except (Rejected, Unknown):
+            if not read.has_run:  # the query may execute between its deadline and this task's next step
+                raise
+        finally:
+            self._waiting.pop(query, None)
+        assert read.has_run, "the query was answered without its function"
+        return b""
+
+    async def _await_version(self) -> None:
+        """Return once no peer can take a logged token for a command. A new cluster reaches that version by itself."""
+        dispatcher = self._dispatcher
+        with trio.move_on_after(dispatcher.timeout_s):
+            while dispatcher.cluster_version < QUERY_SINCE:
+                if (driver := await dispatcher.running()) is None:
+                    raise Rejected("closed", "the replica has shut down")
+                if driver.rollback_check.version.agreed < QUERY_SINCE:
+                    raise Rejected("too_new", _TOO_NEW)
+                await driver.next_change.park()
+            self._is_version_reached = True
+            return
+        raise no_quorum()
