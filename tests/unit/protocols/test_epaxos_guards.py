@@ -15,6 +15,7 @@ from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import NO_CLIENT, Version
 from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, InstanceId, next_ballot
+from epaxos.messages import UNDECIDED, Invalidator
 from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.accept import evidence
 from epaxos.protocols.epaxos.instance import Instance, Phase, Recovery, decode_record, encode_record, record_key
@@ -29,6 +30,7 @@ from epaxos.protocols.epaxos.messages import (
     RecoverOK,
     StillSending,
     Validate,
+    ValidatePart,
     Waiting,
 )
 from epaxos.protocols.epaxos.recovery import verdict
@@ -213,6 +215,19 @@ def test_validate_goes_with_recover_only_for_an_own_acknowledgement_in_the_fixed
     cluster.drop()
     start_recovery(cluster, B, early=True)
     assert cluster.pick(Recover) and bool(cluster.pick(Validate)) == is_early
+
+
+def test_a_partial_list_of_competitors_may_name_an_instance_that_the_recoverer_has_never_seen() -> None:
+    cluster = ByHand(3, eager=True)
+    cluster.turn(B, Receive(peer=A, message=PRE_ACCEPT))
+    cluster.crash(A)
+    start_recovery(cluster, B)
+    cluster.pass_on(Recover)
+    cluster.pass_on(RecoverOK)
+    (request,) = cluster.pick(Validate)
+    competitor = Invalidator(InstanceId(0, 1, C), UNDECIDED)
+    cluster.turn(B, Receive(peer=C, message=ValidatePart(id=X, ballot=request.message.ballot, invalid=(competitor,))))
+    assert cluster.pick(Waiting, B) and not cluster.pick(Accept)
 
 
 @pytest.mark.parametrize("depends_on_x", [False, True])
