@@ -61,16 +61,22 @@ async def write(replica: epaxos.Replica, key: bytes) -> float:
 
 @asynccontextmanager
 async def regions(
-    protocol: str, sites: int = 3, rtt_ms: int = 80, preferred: str = "", **limits: int
+    protocol: str,
+    sites: int = 3,
+    rtt_ms: int = 80,
+    preferred: str = "",
+    machine: type[Counts] = Counts,
+    within_s: float = 600,
+    **limits: int,
 ) -> AsyncIterator[tuple[VirtualCluster[Counts], list[str]]]:
     """Yield a cluster that serves on wide links, and its names with that of the leader first."""
     text = f'cluster = "bursts"\nprotocol = "{protocol}"\n'
-    for at, name in enumerate("ABCDE"[:sites], 1):
+    for at, name in enumerate("ABCDEFG"[:sites], 1):
         text += f'[[replica]]\nname = "{name}"\npeer = "127.0.0.{at}:7400"\nclient = "127.0.0.{at}:7401"\n'
     text += f'[leader]\npreferred = "{preferred}"\n' * bool(preferred)
     text += "[limits]\n" + "".join(f"{key} = {value}\n" for key, value in limits.items())
-    async with open_cluster(epaxos.Config.parse(text), Counts) as cluster:
-        with trio.fail_after(600):
+    async with open_cluster(epaxos.Config.parse(text), machine) as cluster:
+        with trio.fail_after(within_s):
             for wire in cluster.network.wires():
                 wire.delay_us, wire.window_bytes = rtt_ms * 500, 1 << 24
             await cluster.start()
