@@ -79,14 +79,15 @@ def draw(seed: int) -> Scene:
         buffer_kb=rng.choice([256, 256, 4_096]),
         loaded=rng.choice(["healthy", "healthy", "healthy", "last", "thin", "all"]),
         excess=rng.choice([1.2, 1.5, 2.5]),
-        kb=int(mbit * rng.choice([60, 150, 400])),
+        kb=int(mbit * rng.choice([150, 300, 450])),
+        load_s=70,
         barrier=rng.choice(["checkpoint", "checkpoint", "keyless", "none"]),
         is_busy=rng.random() < 0.4,
         is_hot=rng.random() < 0.25,
         has_reads=rng.random() < 0.4,
         event=rng.choice([*EVENTS, "none", "none", "none"]),
         victim=thin if has_spare else 0,
-        at_s=rng.randrange(5, 70),
+        at_s=rng.randrange(5, 50),
         for_s=rng.choice([1, 3, 8, 20]),
     )
 

@@ -1,0 +1,42 @@
+"""Tells the two parts of a measured round trip apart: the distance, and the *backlog*.
+
+A ping has a backlog if it waits behind its sender's own bytes, because the sender puts more on the link than the link
+carries. A route that has become longer is distance, however busy the link is. The difference matters to timers: a far
+peer answers if it gets enough time, while a backlog grows for as long as the load lasts.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.net.outbox import LARGE_BYTES
+from epaxos.protocols.interface import NEVER
+
+STUCK_BYTES: Final = 1 << 18
+"""With more bytes than this in the outbox, the link takes less than it gets."""
+
+
+class BacklogMeter:
+    """Watches the pings of one connection. At most one of them is unanswered."""
+
+    def __init__(self) -> None:
+        self._distance_us = NEVER
+        """The shortest round trip on this connection."""
+        self._put_bytes = 0
+        self._ahead_bytes = 0
+        """The size of the frames between the last two pings. No others can have delayed the last ping."""
+
+    def on_ping(self, put_bytes: int) -> None:
+        """Record that a ping was queued, after frames of `put_bytes` in all."""
+        self._ahead_bytes = put_bytes - self._put_bytes
+        self._put_bytes = put_bytes
+
+    def backlog_us(self, rtt_us: int, recent_us: int, outbox_bytes: int) -> int:
+        """Return the backlog of the ping that was just answered. `recent_us` is the shortest of the last round trips.
+
+        The outbox fills only once the buffers of the kernel and the routers are full, and those may hold many seconds.
+        Until then an overload shows in round trips that keep growing, while the link has more to carry than pings.
+        """
+        self._distance_us = min(self._distance_us, rtt_us)
+        is_growing = rtt_us > recent_us * 5 // 4 and self._ahead_bytes >= LARGE_BYTES
+        return rtt_us - self._distance_us if is_growing or outbox_bytes > STUCK_BYTES else 0
