@@ -129,6 +129,21 @@ async def test_a_replica_that_no_peer_reaches_is_not_ready(
         assert Health.of(statuses(cluster)).writable == await takes_writes(cluster) == ["CA", "VA"]
 
 
+@pytest.mark.parametrize("timeout_ms", [5_000, 10_000])
+async def test_health_names_the_handshake_timeout_at_a_site_that_is_too_far(
+    autojump_clock: MockClock, make_config: MakeConfig, timeout_ms: int
+) -> None:
+    config = make_config(3)
+    async with running(replace(config, limits=replace(config.limits, handshake_timeout_ms=timeout_ms))) as cluster:
+        for other in "CA", "VA":
+            cluster.network.delay("IR", other, us=1_500_000)
+            cluster.network.reset("IR", other)
+        await trio.sleep(30)
+        is_named = "raise limits.handshake_timeout_ms" in Health.of(statuses(cluster)).faults.get("IR", "")
+        assert is_named == (timeout_ms == 5_000)
+        assert ("IR" in await takes_writes(cluster)) != is_named
+
+
 async def test_a_follower_that_cannot_call_its_leader_is_not_ready(
     autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
