@@ -1,0 +1,138 @@
+"""Postpones recoveries while links are full (R6, R11). A wrong guess costs time, never safety.
+
+A recovery's messages would wait in the same queues as the messages that they are meant to replace, and may add the
+batch to them. So the recovery waits for an *echo* from each peer behind a queue: the answer to a probe, which shows
+that all earlier messages have arrived. Most instances are decided by then.
+
+`peer_hints` has the table of the states of a peer that are named here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from epaxos.ids import Ballot, InstanceId, ReplicaId
+from epaxos.protocols.epaxos.instance import Instance, Recovery, Stage
+from epaxos.protocols.epaxos.messages import StillSending
+from epaxos.protocols.epaxos.state import State
+
+CONGESTED_US: Final = 10_000_000
+"""If a quorum answers Recover late, all links count as congested for this long, or until a quorum answers in time."""
+QUEUED_WAIT_US: Final = 1_000_000
+"""The longest time that a recovery is postponed because pings show a queue on a link.
+
+The wait is limited because the recovery may not need that link.
+"""
+
+
+class _Postponed(NamedTuple):
+    """A recovery that waits."""
+
+    ballot: Ballot
+    """The ballot that was promised when the wait began."""
+    early: bool
+    """The argument for `Recoverer.start`."""
+    since_us: int
+
+
+class Congestion:
+    """Decides which recoveries may begin now, and keeps the others until they may."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self._congested_until_us = 0
+        self.postponed: dict[InstanceId, _Postponed] = {}
+
+    def copy(self, state: State) -> Congestion:
+        """Return an independent copy that works on `state`."""
+        clone = Congestion(state)
+        clone._congested_until_us = self._congested_until_us
+        clone.postponed = self.postponed.copy()
+        return clone
+
+    def admit(self, instances: list[Instance], active: Iterable[InstanceId], *, early: bool) -> list[Instance]:
+        """Return the instances whose recovery may begin now, and postpone the rest. `active` has the running ones.
+
+        A silent peer is not awaited, since a dead or hung peer never echoes. If only pings show the queue, the wait
+        lasts at most `QUEUED_WAIT_US`. While a quorum answers Recover late, the recoveries themselves are stuck in
+        queues. Every link then counts as congested, and the wait has no such limit.
+        """
+        state = self.state
+        now_us = state.now.mono_us
+        running = (each.recovery for each in map(state.live.get, active) if each and each.recovery)
+        if any(each.stage is Stage.EVIDENCE and self._is_late(each) for each in running):
+            self._congested_until_us = now_us + CONGESTED_US
+        is_congested = now_us < self._congested_until_us
+        full = state.others if is_congested else sorted(state.peers.queued)
+        awaited = [peer for peer in full if peer not in state.peers.suspected and now_us < state.silent_at_us(peer)]
+        admitted = []
+        for instance in instances:
+            before = self.postponed.pop(instance.id, None)
+            since_us = now_us if before is None else before.since_us
+            may_wait = is_congested or now_us - since_us < QUEUED_WAIT_US
+            if instance.recovery is None and (
+                (may_wait and self._lacks_echo(awaited, since_us)) or self._is_left_to_coordinator(instance)
+            ):
+                self.postponed[instance.id] = _Postponed(instance.bal, early, since_us)
+            else:
+                admitted.append(instance)
+        return admitted
+
+    def _lacks_echo(self, peers: list[ReplicaId], since_us: int) -> bool:
+        """True if one of `peers` has not echoed since that time. Each such peer gets a probe, not only the first."""
+        cleared = [self.state.echoes.has_cleared(peer, since_us) for peer in peers]
+        return not all(cleared)
+
+    def _is_left_to_coordinator(self, instance: Instance) -> bool:
+        """True if this would be the first recovery of a batch that may be long, and its coordinator is starving (R11).
+
+        A coordinator that has fallen silent gets only `QUEUED_WAIT_US` more.
+        """
+        state = self.state
+        lane = instance.id.lane
+        return (
+            not instance.bal
+            and lane != state.me
+            and state.now.mono_us < min(state.peers.starving_until_us[lane], state.silent_at_us(lane) + QUEUED_WAIT_US)
+            and lane not in state.peers.suspected
+            and (instance.batch is None or state.echoes.long_us(instance.batch) > 0)
+        )
+
+    def on_still_sending(self, peer: ReplicaId, message: StillSending) -> None:
+        """Record that the coordinator of a lane is starving, and tell the other peers (R11).
+
+        On the coordinator's narrowest link, its own message may wait behind the batches that were dropped.
+        """
+        self.state.peers.starves(message.lane, self.state.now.mono_us)
+        if peer == message.lane:
+            self.state.send(self.state.others_than({peer}), message)
+
+    def on_majority(self, recovery: Recovery) -> None:
+        """Record that a majority has answered Recover, in time or late."""
+        self._congested_until_us = self.state.now.mono_us + CONGESTED_US if self._is_late(recovery) else 0
+
+    def _is_late(self, recovery: Recovery) -> bool:
+        """True if the nearest majority should have answered Recover by now: after a round trip and two saves."""
+        state = self.state
+        peers = state.peers
+        rtts_us = sorted(peers.rtt_us[p] or peers.round_trip_us for p in state.others if p not in peers.gone)
+        due_us = max(rtts_us[: state.quorums.slow - 1], default=0) + state.retry_us
+        return state.now.mono_us - recovery.since_us > due_us + 2 * state.disk.peer_us(state.now.mono_us)
+
+    def waiting(self, *, early: bool) -> list[Instance]:
+        """Return the postponed instances with that argument. Forget those that a peer has decided or taken over.
+
+        Starting such a recovery would outbid that peer.
+        """
+        state = self.state
+        self.postponed = {
+            id_: each
+            for id_, each in self.postponed.items()
+            if id_ not in state.decided and state.live[id_].bal == each.ballot
+        }
+        return [state.live[id_] for id_, each in self.postponed.items() if each.early == early]
+
+    def settled(self, id_: InstanceId) -> None:
+        """Forget an id that was decided."""
+        self.postponed.pop(id_, None)
