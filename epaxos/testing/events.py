@@ -150,6 +150,7 @@ class Measure(NamedTuple):
     site: ReplicaId
     peer: ReplicaId
     rtt_us: int
+    backlog_us: int = 0
 
 
 class Hear(NamedTuple):

@@ -23,7 +23,7 @@ from tests.support.bursts import MBIT, Counts, regions, succeeds
 WIDE_MBIT: Final = 100
 EVENTS: Final = (
     *("crash", "freeze", "flap", "one way", "bridge", "loss"),
-    *("voter", "read replica", "backup", "switch", "leases"),
+    *("voter", "read replica", "backup", "switch", "new epoch", "leases"),
 )
 FAULTS: Final = ("crash", "freeze", "flap", "one way", "bridge")
 """The events after which their victim does not count as healthy."""
@@ -78,7 +78,7 @@ def draw(seed: int) -> Scene:
         mbit=mbit,
         buffer_kb=rng.choice([256, 256, 4_096]),
         loaded=rng.choice(["healthy", "healthy", "healthy", "last", "thin", "all"]),
-        excess=rng.choice([1.2, 1.5, 2.5]),
+        excess=rng.choice([1.2, 1.5, 2.5 if sites == 3 else 1.3]),
         kb=int(mbit * rng.choice([150, 300, 450])),
         load_s=70,
         barrier=rng.choice(["checkpoint", "checkpoint", "keyless", "none"]),
@@ -210,10 +210,12 @@ class _Play:
     async def _fail(self) -> None:
         scene, network = self.scene, self.cluster.network
         peers = [name for name in self.names if name != self.victim]
+        every = [wire for peer in peers for wire in network.wires(peer, self.victim)]
         stalled = {
+            "crash": every,
+            "freeze": every,
             "one way": [network.wire(peers[-1], self.victim)],
             "bridge": network.wires(peers[-1], self.victim),
-            **dict.fromkeys(("crash", "freeze"), [each for peer in peers for each in network.wires(peer, self.victim)]),
         }
         for wire in stalled.get(scene.event, ()):
             wire.stall()
@@ -243,6 +245,8 @@ class _Play:
         elif event == "backup":
             with tempfile.TemporaryDirectory() as folder:
                 await self.operator.backup(f"{folder}/backup")
+        elif event == "new epoch":
+            await self.operator.local_reads(["other keys"])
         elif event == "switch":
             await self.operator.switch_protocol("raft")
             await trio.sleep(self.scene.for_s)
@@ -287,8 +291,8 @@ async def play(scene: Scene) -> Figures:
             nursery.start_soon(run.disturb)
             began_s = trio.current_time()
             await run.load()
-            # The thin links need this long for the whole load. They may have to carry it twice, and a snapshot too.
-            with trio.move_on_after(3 * scene.excess * scene.load_s) as scope:
+            # After a change of epoch, a thin site pulls the load of all sites through one link.
+            with trio.move_on_after(scene.sites * scene.excess * scene.load_s) as scope:
                 await run.catch_up()
             nursery.cancel_scope.cancel()
         now_s = trio.current_time()

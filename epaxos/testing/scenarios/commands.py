@@ -315,8 +315,10 @@ def _link_up(narrator: Narrator, words: Words) -> Iterator[str]:
 
 def _rtt(narrator: Narrator, words: Words) -> Iterator[str]:
     links, us = words.links(), duration_us(words.take("a duration, such as 200ms"))
+    backlog_us = duration_us(words.options["backlog"]) if "backlog" in words.options else 0
     for site, peer in links:
-        yield from narrator.event(partial(narrator.cluster.turn, site, Rtt(peer=peer, rtt_us=us)))
+        rtt = Rtt(peer=peer, rtt_us=us, backlog_us=backlog_us)
+        yield from narrator.event(partial(narrator.cluster.turn, site, rtt))
 
 
 def _hear(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -549,7 +551,10 @@ VERBS: Final[dict[str, Verb]] = {
     **epochs.VERBS,
     "link-down": Verb(Usage("link-down FROM->TO", "FROM loses its link to TO, and suspects it"), _link_down),
     "link-up": Verb(Usage("link-up FROM->TO", "the link of FROM to TO comes up"), _link_up),
-    "rtt": Verb(Usage("rtt FROM->TO TIME", "FROM measures this round trip to TO"), _rtt),
+    "rtt": Verb(
+        Usage("rtt FROM->TO TIME [backlog=TIME]", "FROM measures this round trip to TO, and its backlog", ("backlog",)),
+        _rtt,
+    ),
     "hear": Verb(Usage("hear FROM->TO [sending]", "FROM gets a ping of TO, or parts of a long message"), _hear),
     "clock": Verb(
         Usage(

@@ -115,8 +115,8 @@ def _input(event: _Told) -> Input:
             return PeerUp(peer=peer)
         case events.LinkDown(_, peer):
             return PeerDown(peer=peer)
-        case events.Measure(_, peer, rtt_us):
-            return Rtt(peer=peer, rtt_us=rtt_us)
+        case events.Measure(_, peer, rtt_us, backlog_us):
+            return Rtt(peer=peer, rtt_us=rtt_us, backlog_us=backlog_us)
         case events.Hear(_, peer, is_sending):
             return Heard(peer=peer, is_sending=is_sending)
         case events.DiskBehind(_, percent):

@@ -218,8 +218,9 @@ def _of_a_site(
             return f"link-up {site}->{LETTERS[peer]}"
         case LinkDown(_, peer):
             return f"link-down {site}->{LETTERS[peer]}"
-        case Measure(_, peer, rtt_us):
-            return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}"
+        case Measure(_, peer, rtt_us, backlog_us):
+            backlog = f" backlog={_time(backlog_us)}" if backlog_us else ""
+            return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}{backlog}"
         case Hear(_, peer, is_sending):
             return f"hear {site}->{LETTERS[peer]}{' sending' * is_sending}"
 

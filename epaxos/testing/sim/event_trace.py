@@ -142,8 +142,8 @@ class EventTrace:
                 yield events.LinkUp(me, peer)
             case PeerDown(peer=peer):
                 yield events.LinkDown(me, peer)
-            case Rtt(peer=peer, rtt_us=rtt_us):
-                yield events.Measure(me, peer, rtt_us)
+            case Rtt(peer=peer, rtt_us=rtt_us, backlog_us=backlog_us):
+                yield events.Measure(me, peer, rtt_us, backlog_us)
             case Heard(peer=peer, is_sending=is_sending):
                 yield events.Hear(me, peer, is_sending)
             case Damaged(key, is_incurable):

@@ -38,3 +38,31 @@ def test_lasting_congestion_of_a_link_does_not_become_its_baseline_round_trip() 
     link = Link(0)
     link.ping()
     assert not any(link.ping((1 + number % 4) * 500 * MS) for number in range(200))
+
+
+def five_with_backlogs(*peers: int) -> Peers:
+    """Return the hints of replica 0. All links have 60 ms, and the last pings to `peers` had a backlog of 9 s."""
+    hints = Peers(5, 100 * MS)
+    for peer in range(1, 5):
+        hints.measured(peer, 60 * MS, 0)
+    for peer in peers:
+        hints.measured(peer, 9_060 * MS, 0, backlog_us=9_000 * MS)
+    return hints
+
+
+def test_only_a_minority_is_left_behind_and_broken_links_count_towards_it() -> None:
+    assert not five_with_backlogs(1, 2, 3).left_behind
+    hints = five_with_backlogs(1, 2)
+    assert hints.left_behind == {1, 2}
+    hints.link_down(3, 0)
+    assert not hints.left_behind
+    hints.link_up(3)
+    assert hints.left_behind == {1, 2}
+    hints.measured(1, 60 * MS, 0)
+    assert hints.left_behind == {2}
+
+
+def test_round_trip_of_a_peer_that_is_left_behind_is_its_distance() -> None:
+    hints = five_with_backlogs(*[1] * 20)
+    assert hints.rtt_us == [0, *[60 * MS] * 4]
+    assert hints.round_trip_us == 120 * MS

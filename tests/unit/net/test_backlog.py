@@ -1,0 +1,38 @@
+"""The part of a round trip that an overload causes, and the part that is distance."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from epaxos.net.backlog import STUCK_BYTES, BacklogMeter
+
+
+def backlogs_ms(rtts_ms, *, ahead_bytes, outbox_bytes=0):
+    """Ping an idle link of 100 ms, and then a loaded one with these round trips. Return the backlog of each."""
+    meter = BacklogMeter()
+    recent_us = deque([100_000], maxlen=8)
+    meter.on_ping(1 << 30)  # the outbox is older than the connection
+    assert meter.backlog_us(100_000, 100_000, 0) == 0
+    found = []
+    for number, rtt_ms in enumerate(rtts_ms, 1):
+        meter.on_ping((1 << 30) + number * ahead_bytes)
+        recent_us.append(rtt_ms * 1_000)
+        found.append(meter.backlog_us(rtt_ms * 1_000, min(recent_us), outbox_bytes) // 1_000)
+    return found
+
+
+def test_round_trips_that_grow_under_load_are_a_backlog_before_the_outbox_fills():
+    rtts_ms = range(300, 3_000, 200)
+    assert backlogs_ms(rtts_ms, ahead_bytes=200_000) == [each - 100 for each in rtts_ms]
+
+
+def test_steady_round_trips_are_a_backlog_while_the_outbox_is_stuck():
+    assert backlogs_ms([5_000] * 20, ahead_bytes=200_000, outbox_bytes=STUCK_BYTES + 1) == [4_900] * 20
+
+
+def test_longer_route_is_distance_at_once_on_an_idle_link():
+    assert backlogs_ms([2_000] * 20, ahead_bytes=1_000) == [0] * 20
+
+
+def test_longer_route_is_distance_after_a_few_pings_on_a_loaded_link():
+    assert backlogs_ms([2_000] * 20, ahead_bytes=200_000)[8:] == [0] * 12
