@@ -57,6 +57,9 @@ class Congestion:
         A silent peer is not awaited, since a dead or hung peer never echoes. If only pings show the queue, the wait
         lasts at most `QUEUED_WAIT_US`. While a quorum answers Recover late, the recoveries themselves are stuck in
         queues. Every link then counts as congested, and the wait has no such limit.
+
+        A starving coordinator is awaited only on the keys of its batch. Say that A writes more than its links carry.
+        Otherwise each checkpoint would stop the healthy sites until A's Commit has passed A's whole queue (R13).
         """
         state = self.state
         now_us = state.now.mono_us
@@ -66,13 +69,15 @@ class Congestion:
         is_congested = now_us < self._congested_until_us
         full = state.others if is_congested else sorted(state.peers.queued)
         awaited = [peer for peer in full if peer not in state.peers.suspected and now_us < state.silent_at_us(peer)]
+        spared = [each.id for each in instances if self._is_left_to_coordinator(each)]
+        left = set(spared).difference(state.holding_all_keys(spared))
         admitted = []
         for instance in instances:
             before = self.postponed.pop(instance.id, None)
             since_us = now_us if before is None else before.since_us
             may_wait = is_congested or now_us - since_us < QUEUED_WAIT_US
             if instance.recovery is None and (
-                (may_wait and self._lacks_echo(awaited, since_us)) or self._is_left_to_coordinator(instance)
+                (may_wait and self._lacks_echo(awaited, since_us)) or instance.id in left
             ):
                 self.postponed[instance.id] = _Postponed(instance.bal, early, since_us)
             else:
