@@ -7,6 +7,7 @@ peer answers if it gets enough time, while a backlog grows for as long as the lo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from epaxos.net.outbox import LARGE_BYTES
@@ -31,12 +32,13 @@ class BacklogMeter:
         self._ahead_bytes = put_bytes - self._put_bytes
         self._put_bytes = put_bytes
 
-    def backlog_us(self, rtt_us: int, recent_us: int, outbox_bytes: int) -> int:
-        """Return the backlog of the ping that was just answered. `recent_us` is the shortest of the last round trips.
+    def backlog_us(self, rtts_us: Sequence[int], outbox_bytes: int) -> int:
+        """Return the backlog of the ping that was just answered. `rtts_us` has the last round trips, and ends with it.
 
         The outbox fills only once the buffers of the kernel and the routers are full, and those may hold many seconds.
-        Until then an overload shows in round trips that keep growing, while the link has more to carry than pings.
+        Until then an overload shows in round trips that keep changing, while the link has more to carry than pings.
+        They grow under the load, and shrink after it. On a longer route they settle.
         """
-        self._distance_us = min(self._distance_us, rtt_us)
-        is_growing = rtt_us > recent_us * 5 // 4 and self._ahead_bytes >= LARGE_BYTES
-        return rtt_us - self._distance_us if is_growing or outbox_bytes > STUCK_BYTES else 0
+        self._distance_us = min(self._distance_us, rtts_us[-1])
+        is_changing = max(rtts_us) > min(rtts_us) * 5 // 4 and self._ahead_bytes >= LARGE_BYTES
+        return rtts_us[-1] - self._distance_us if is_changing or outbox_bytes > STUCK_BYTES else 0

@@ -12,17 +12,17 @@ def backlogs_ms(rtts_ms, *, ahead_bytes, outbox_bytes=0):
     meter = BacklogMeter()
     recent_us = deque([100_000], maxlen=8)
     meter.on_ping(1 << 30)  # the outbox is older than the connection
-    assert meter.backlog_us(100_000, 100_000, 0) == 0
+    assert meter.backlog_us(recent_us, 0) == 0
     found = []
     for number, rtt_ms in enumerate(rtts_ms, 1):
         meter.on_ping((1 << 30) + number * ahead_bytes)
         recent_us.append(rtt_ms * 1_000)
-        found.append(meter.backlog_us(rtt_ms * 1_000, min(recent_us), outbox_bytes) // 1_000)
+        found.append(meter.backlog_us(recent_us, outbox_bytes) // 1_000)
     return found
 
 
-def test_round_trips_that_grow_under_load_are_a_backlog_before_the_outbox_fills():
-    rtts_ms = range(300, 3_000, 200)
+def test_round_trips_that_grow_and_shrink_under_load_are_a_backlog_before_the_outbox_fills():
+    rtts_ms = [*range(300, 3_000, 200), 1_000]
     assert backlogs_ms(rtts_ms, ahead_bytes=200_000) == [each - 100 for each in rtts_ms]
 
 
