@@ -41,8 +41,7 @@ class Retransmission:
 
         A recovery that waits too long for validations or for conflicting instances starts over with a new ballot,
         because a replica in its quorum may have crashed (W5, S7). Until then it repeats Waiting: if that message was
-        lost, two recoveries may be waiting for each other. Recover is not repeated for a lane whose missed decisions
-        are arriving from a peer (`is_supplied`).
+        lost, two recoveries may be waiting for each other.
         """
         state = self.state
         recoverer = self.recoverer
@@ -57,9 +56,6 @@ class Retransmission:
         running = list(self._running())
         recoverer.active = {instance.id: None for instance, _ in running}
         for instance, recovery in running:
-            if recovery.stage is Stage.EVIDENCE and state.is_supplied(instance.id.lane):
-                # Missed decisions of this lane are arriving, and each resent Recover would fetch a batch again.
-                continue
             waited_us = state.now.mono_us - recovery.since_us
             if recovery.needs_all_of_q and waited_us >= timeout_us + self.back_off_us(instance.id):
                 stale.append(instance)
