@@ -29,7 +29,9 @@ def as_user(config: Config | str | Path, user: str | None, password: str | bytes
     found = client_config(config)
     if password is None and user in (None, found.login.user):
         return found
-    secret = None if password is None else Secret(password.encode() if isinstance(password, str) else password)
+    if isinstance(password, str):
+        password = password.encode()
+    secret = None if password is None else Secret(password)
     return replace(found, login=LoginConfig(user=user or found.login.user, password=secret))
 
 

@@ -108,7 +108,8 @@ async def _ask(stream: trio.abc.Stream, data: bytes, *, commands: int) -> Any:
     """Send commands, and return the reply to the last one."""
     with suppress(trio.BrokenResourceError):  # a server that has closed the connection may have sent its reason
         await stream.send_all(data)
-    reader, size = hiredis.Reader(notEnoughData=NOTHING, errors="replace"), 0
+    reader = hiredis.Reader(notEnoughData=NOTHING, errors="replace")
+    size = 0
     while size < _REPLY_BYTES_MAX:
         if not (received := await stream.receive_some()):
             raise ConnectionError("it closed the connection without an answer")

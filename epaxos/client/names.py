@@ -59,7 +59,8 @@ def needs_name_server(address: Address) -> bool:
 
 async def resolve(address: Address) -> list[str]:
     """Return the numeric addresses of a host. Raises OSError."""
-    _LOOKUPS.set(lookups := _LOOKUPS.get({}))
+    lookups = _LOOKUPS.get({})
+    _LOOKUPS.set(lookups)
     if address.host not in lookups or lookups[address.host].expires_s <= trio.current_time():
         lookups[address.host] = _Lookup(address)
     return await lookups[address.host].hosts()

@@ -63,7 +63,8 @@ class Places:
 
     def check(self, at: int, found: Identity | None) -> None:
         """Raise Stranger unless a new connection to this address has reached the replica that belongs there."""
-        config, address = self._config, self.addresses[at]
+        config = self._config
+        address = self.addresses[at]
         if found is None:
             raise Stranger(f"the server at {address} is no replica of epaxos. {_CORRECT}")
         if self.cluster and found.cluster not in ("", self.cluster):

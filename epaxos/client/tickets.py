@@ -31,7 +31,8 @@ class Tickets:
 
     def reserve(self) -> int:
         """Return the next ticket, and keep later commands back until `ready`."""
-        self._reserved[ticket := self.take()] = None
+        ticket = self.take()
+        self._reserved[ticket] = None
         return ticket
 
     def ready(self, ticket: int) -> None:

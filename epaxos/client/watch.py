@@ -138,7 +138,8 @@ class _Watcher(AsyncIterator[Change]):
             except trio.BrokenResourceError:
                 data = b""
             self._reader.feed(bytes(data))
-            self._asked, self._since_s = False, trio.current_time()
+            self._asked = False
+            self._since_s = trio.current_time()
             nursery.cancel_scope.cancel()
         if data is None and not self._asked:
             await self._beat()
@@ -158,7 +159,8 @@ class _Watcher(AsyncIterator[Change]):
         reading.cancel()
 
     async def _beat(self) -> None:
-        self._asked, self._since_s = True, trio.current_time()
+        self._asked = True
+        self._since_s = trio.current_time()
         if self._since_s - self._beat_s < BEAT_S:
             await self._send(encode(("PING",)))
         else:
