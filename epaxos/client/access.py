@@ -25,7 +25,7 @@ Connect = Callable[[Address], Awaitable[trio.abc.Stream]]
 
 
 def as_user(config: Config | str | Path, user: str | None, password: str | bytes | None) -> Config:
-    """Return the configuration with these arguments of a client in the place of `[login]`."""
+    """Return the configuration with this user and password, if given, instead of those in `[login]`."""
     found = client_config(config)
     if password is None and user in (None, found.login.user):
         return found
@@ -42,7 +42,7 @@ class Login:
         self._user = config.login.user or os.environ.get("EPAXOS_USER") or DEFAULT_USER
         secret = _secret_of(self._user, config)
         self._password = None if secret is None else secret.value
-        # A pipe can be read only once.
+        # Only a regular file is read again at each login: a pipe can be read only once.
         self._file = secret.file if secret and secret.file and os.path.isfile(secret.file) else None
 
     def greeting(self) -> bytes:
@@ -76,14 +76,16 @@ def _secret_of(user: str, config: Config) -> Secret | None:
 class Encryption:
     """Encrypts the connections of a client, if its configuration requires that. Raises ConfigError.
 
-    A certificate that names a replica of the cluster is good at any address, such as a tunnel's. That of a proxy or of
-    a public CA names no replica, and must name the host. So must any, while the name of the cluster is not known.
+    A certificate that names a replica of the cluster is valid at any address, such as a tunnel's. A certificate of a
+    proxy or from a public CA names no replica, and must name the host. While the client does not know the name of the
+    cluster, every certificate must name the host.
     """
 
     def __init__(self, config: Config) -> None:
         self._tls = config.tls if config.tls is not None and config.tls.clients in ("required", "mutual") else None
         if self._tls is not None:
-            if not self._tls.trusts_system:  # name the file, or the system's CAs would take over while it is missing
+            # Name the CA's file explicitly. Otherwise the system's CAs would be trusted whenever that file is missing.
+            if not self._tls.trusts_system:
                 self._tls = replace(self._tls, ca=os.path.abspath(self._tls.ca_path))
             self._contexts = {each: client_context(self._tls, checks_host=each) for each in (False, True)}
         self._by_host: set[Address] = set()
@@ -94,7 +96,8 @@ class Encryption:
         if self._tls is None:
             return await connect(address)
         if cluster and address not in self._by_host:
-            # OpenSSL checks a host only during the handshake, so the first such certificate costs a second connection.
+            # OpenSSL checks a host name only during the handshake. So if the certificate turns out to name no replica,
+            # connect again with that check.
             with suppress(handshake.Unnamed):
                 return await handshake.call(await connect(address), self._context(False), cluster, address.host)
         self._by_host.discard(address)

@@ -46,7 +46,7 @@ class Attempt(Generic[T]):
                 self._latest = run
                 await self.wait_ended()
             if run.error is not None:
-                # Raising gives an error a traceback, which would refer to this object and to the frames of one task.
+                # Each task raises a copy. The stored error would otherwise get a traceback, and form a reference cycle.
                 raise copy(run.error) if isinstance(run.error, EpaxosError) else run.error
             return run.value
 
@@ -72,7 +72,7 @@ class _Run(Generic[T]):
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
         self.error: Exception | None = Rejected("closed", "the client was left while it connected")
-        """None once the call has returned. The first value remains if the call is cancelled."""
+        """None once the call has returned. If the call is cancelled, the waiting tasks raise this initial error."""
         self._make = make
 
     async def run(self) -> None:
@@ -81,7 +81,7 @@ class _Run(Generic[T]):
                 self.value = await self._make()
                 self.error = None
         except EpaxosError as error:
-            self.error = copy(error)  # without the traceback, which refers to this object
+            self.error = copy(error)  # a copy has no traceback, which would form a reference cycle
         except Exception as error:  # noqa: BLE001  # the waiting tasks raise it
             self.error = error
         finally:

@@ -1,8 +1,8 @@
 """Failure detection: tell a failed replica from a slow command, a slow link or a slow cluster.
 
-A missing reply only raises a suspicion. The client then probes the suspect over a new connection, and a little later
-all other replicas. It fails over if another replica serves and the suspect does not. `docs/decisions/store.md`
-gives the reasons.
+A missing reply only raises a suspicion. The client then *probes* the suspect: it sends a question over a new
+connection. A little later it also probes all other replicas. It fails over if another replica serves and the suspect
+does not. `docs/decisions/store.md` gives the reasons.
 """
 
 from __future__ import annotations
@@ -19,17 +19,20 @@ from epaxos.ids import ReplicaId
 SUSPECT_S: Final = 0.5
 """The silence after which a replica that owes a reply is probed."""
 HEAD_START_S: Final = 0.5
-"""How long only the suspect is probed. A healthy one answers sooner, so that other replicas are not disturbed."""
+"""How long only the suspect is probed. A healthy suspect answers within this time, so no other replica is asked."""
 PROBE_TIMEOUT_S: Final = 1.0
 """The least time that the suspect gets for its probe. It also gets twice the time that another replica needed."""
 PAUSE_S: Final = 0.5
 """The pause between two rounds of probes."""
 
 QUESTION: Final = ("EXISTS", "")
-"""A read, which takes a quorum. A replica that is cut off still answers PING."""
+"""The usual question of a probe: a read, which needs a quorum. PING would not do, as a cut-off replica answers it."""
 ROLE: Final = ("INFO", "replication")
-"""Asks whether a replica is ready. The reply does not queue after large values on the peer links. The cost:
-with large or blocking commands in flight, the client leaves a cut-off replica only once that replica has noticed."""
+"""The question of a probe while large or blocking commands are in flight: it asks whether the replica is ready.
+
+The replica answers it alone, so large values on the peer links cannot delay the reply. In return, the client leaves a
+cut-off replica only once that replica has noticed that it is cut off.
+"""
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
 """Ask a replica over a new connection. Return the connection if the replica serves. Raises TooManyClients."""
@@ -46,7 +49,7 @@ class Verdict(NamedTuple):
     is_alive: bool = False
     """True if the suspect passed its probe."""
     better: Link | None = None
-    """Otherwise a connection to the replica that served first, if any. The caller uses or closes it."""
+    """If the suspect failed, a connection to the replica that served first, if any. The caller uses or closes it."""
 
 
 async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], others: Iterable[ReplicaId]) -> Verdict:

@@ -1,6 +1,6 @@
 """The first exchange on every connection of a client: it logs in, and asks which replica it has reached.
 
-The client sends no command before the answer, since another server would execute it. `docs/decisions/store.md`
+The client sends no command before the answer, since a wrong server would execute it. `docs/decisions/store.md`
 gives the reasons. `Places.check` compares the answer with the client's file.
 """
 
@@ -22,13 +22,13 @@ from epaxos.security.handshake import NEEDS_TLS
 
 MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
 UNORDERED: Final = encode(("EPAXOS", "UNORDERED"))
-"""A replica up to 0.4.0 refuses it and keeps the order, which costs only time. So its reply is ignored."""
+"""Its reply is ignored. A replica up to 0.4.0 refuses this command and keeps the order, which costs only time."""
 _STATUS: Final = encode(("EPAXOS", "STATUS"))
 """The question for releases before 0.2.0, which lack `MEMBERS`."""
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
 _REPLY_BYTES_MAX: Final = 1 << 20
 _RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
-"""The id that a restore draws. The id of any other cluster is its name."""
+"""The form of the random `cluster_id` that a restore creates. The id of any other cluster is its name."""
 
 
 class TooManyClients(ConnectionError):

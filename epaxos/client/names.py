@@ -75,8 +75,8 @@ def is_resolving(address: Address) -> bool:
 async def prefetch(addresses: Iterable[Address], needed: int = 1) -> list[str]:
     """Look up all hosts, until `needed` are known or every lookup has ended. Return the errors so far.
 
-    It is for a command that tries each replica once. Such a command must not wait for every host, since the name
-    servers of a lost region may be silent.
+    This is for a command of `epaxos` that tries each replica once. Such a command must not wait for every host,
+    since the name servers of a lost region may be silent.
     """
     hosts = list(addresses)
     named = list(filter(needs_name_server, hosts))

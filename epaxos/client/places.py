@@ -1,7 +1,7 @@
 """Where a client may find the cluster, and whether the server at such an address belongs to it.
 
-The addresses of the file come first, and are never dropped: they may be tunnels, and the advertised addresses out of
-reach. The addresses that the cluster has named since follow them.
+The addresses of the file come first, and are never dropped: they may be tunnels to replicas whose advertised addresses
+are out of reach. After them come the addresses that the cluster has advertised.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Places:
 
     def __init__(self, config: Config) -> None:
         self.names = list(config.names)
-        """Unique, since errors and links go by them."""
+        """The name of each address. Names are unique, since errors and links identify an address by its name."""
         self.addresses = [replica.client for replica in config.replicas]
         self.discovered: list[int] = []
         """The current members whose addresses the file lacks."""
@@ -55,7 +55,7 @@ class Places:
         return self.addresses.index(address)
 
     def is_outside(self, at: int) -> bool:
-        """True for the address of a read replica, or of a member that has left it."""
+        """True for the address of a read replica, or for an address that a member had and no longer has."""
         if at < self._config.n and self._config.replicas[at].read_replica:
             return True
         members = () if self.known is None else self.known.members
@@ -69,7 +69,8 @@ class Places:
             raise Stranger(f"the server at {address} is no replica of epaxos. {_CORRECT}")
         if self.cluster and found.cluster not in ("", self.cluster):
             raise Stranger(f"{address} belongs to cluster {found.cluster!r}, not to {self.cluster!r}. {_CORRECT}")
-        # A release without ids has only clusters that were never restored. A new learner has no id yet, and no data.
+        # Two kinds of replicas report no id. A new learner has no data yet, and passes. A release without ids cannot
+        # restore, so the id of its cluster is the cluster's name.
         cluster_id = found.cluster_id or (config.cluster_id if found.cluster else config.cluster)
         if config.cluster_id not in ("", cluster_id):
             raise Stranger(
@@ -92,7 +93,7 @@ class Places:
         self.cluster = self.cluster or found.cluster
 
     def _may_stand_in(self, at: int, found: Identity) -> bool:
-        """True if any replica will do, and the file is not mistaken about this address.
+        """True if a replica with another name than in the file may serve at this address.
 
         That holds for an endpoint, and for a load balancer, whose address is not a member's. It also holds if the
         client has seen this replica take over the address from a member that was removed.

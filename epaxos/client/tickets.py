@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 NO_TICKET: Final = 0
-"""The ticket of a command that the client sends for its own sake. It waits for no other command."""
+"""The ticket of a command that no caller has issued, such as a probe. It goes before all unsent commands."""
 
 
 class Tickets:
@@ -36,11 +36,14 @@ class Tickets:
         return ticket
 
     def ready(self, ticket: int) -> None:
-        """End a reservation. Its command has failed, or goes to the connection before another task runs."""
+        """End a reservation, and let later commands go.
+
+        Unless its command has failed, the caller must pass it to the connection before any other task runs.
+        """
         del self._reserved[ticket]
         self.on_ready()
 
     @property
     def first_reserved(self) -> float:
-        """The ticket from which commands must wait."""
+        """The lowest reserved ticket, or infinity. Commands with this ticket or a higher one must wait."""
         return next(iter(self._reserved), math.inf)

@@ -31,14 +31,14 @@ BEAT_S: Final = 5.0
 PAUSE_S: Final = 1.0
 """How long a watcher waits when no replica can be reached."""
 _GLANCE_S: Final = 0.05
-"""The least time for a read. Data may have arrived while the caller was busy."""
+"""The least time that a watcher reads before it counts silence. Data may arrive while its caller is busy."""
 _READ_BYTES: Final = 64 * 1024
 _OF_KEY: Final = b"__keyspace@0__:"
 _BEAT: Final = b"\0beat"
 """A channel on which no program publishes."""
 _SPECIAL: Final = re.compile(rb"([\\*?\[])")
 _PASSING: Final = TRANSIENT | ITS_OWN
-"""The reasons of `Rejected` that another replica, or the same one, may not have a moment later."""
+"""The reasons of `Rejected` that may pass, or concern only one replica. The watcher connects again after them."""
 
 
 class Change(NamedTuple):
@@ -61,7 +61,10 @@ async def watch(route: Route, prefix: Key) -> AsyncIterator[AsyncIterator[Change
 
 
 def _spawn(function: Callable[[], Awaitable[None]]) -> None:
-    """A watch has no nursery, since a portal begins it in one task and ends it in another. `aclose` ends the task."""
+    """Run a function in a system task, which `_Watcher.aclose` ends.
+
+    A watch cannot have a nursery, since `foreign.py` begins it in one task and ends it in another.
+    """
     trio.lowlevel.spawn_system_task(function, context=copy_context())
 
 
@@ -81,7 +84,8 @@ class _Watcher(AsyncIterator[Change]):
         self._beat_s = 0.0
         """When the last command was sent that takes a quorum."""
         self._receiving = Attempt(self._receive, _spawn)
-        """It outlasts a caller that polls with a short timeout, as connecting and failure detection take longer."""
+        """Receiving goes on when the caller is cancelled. Otherwise a caller that polls with a short timeout would
+        never finish connecting, or detecting a failure."""
 
     async def aclose(self) -> None:
         """Stop receiving, and close the connection."""
