@@ -13,6 +13,8 @@ import pytest
 import trio
 
 from epaxos.kv.parse.table import TABLE
+from epaxos.kv.server.connection import Connection
+from epaxos.net.endpoint import DRAIN_S
 from epaxos.testing.virtual.network import Wire
 from tests.support.cluster import until
 from tests.support.gateway import words
@@ -22,8 +24,8 @@ __all__ = ["world"]  # the fixture
 pytestmark = pytest.mark.trio
 
 JOB = "job" * 400
-"""Longer than the window of a worker that does not read."""
-WINDOW_BYTES = 256
+NARROW_BYTES = len(JOB) // 4
+WIDE_BYTES = 1 << 18
 
 
 class Use(NamedTuple):
@@ -73,11 +75,10 @@ class Worker:
         self.replies = []
         self._world = world
 
-    async def send(self, *, before="", after="", reads=True):
-        """Send the command. Unless the worker `reads`, its replica can send only the beginning of the job."""
+    async def send(self, *, before="", after="", window_bytes=WIDE_BYTES):
+        """Send the command in a pipeline. The replica can send `window_bytes` before the worker must read."""
         back = Wire()
-        if not reads:
-            back.window_bytes = WINDOW_BYTES
+        back.window_bytes = window_bytes
         self.stream = self._world.call("IR", back=back)
         await self.stream.send_all(words(before + self.command + after))
 
@@ -179,6 +180,15 @@ class Scene:
 @pytest.fixture
 async def scene(world, monkeypatch):
     monkeypatch.setattr("epaxos.kv.server.blocking._LOGGED_KEYS", 100)
+    outgoing = Connection.outgoing
+
+    def checked_outgoing(connection):
+        """The socket loop, unlike the transport of these tests, asks again only if `has_more` says so."""
+        data = outgoing(connection)
+        assert connection.has_more or not connection._queue or connection._queue[0].unanswered
+        return data
+
+    monkeypatch.setattr(Connection, "outgoing", checked_outgoing)
     scene = Scene(world)
     grouped = [each.key for each in scene.workers if each.command.startswith("xreadgroup")]
     await scene.ask(";".join(f"xgroup create {key} g 0 mkstream" for key in grouped))
@@ -294,7 +304,7 @@ async def test_blocking_command_of_the_native_client_is_cancelled(autojump_clock
 async def test_blocking_command_has_its_reply_when_the_connection_ends(autojump_clock, scene, is_sent, end):
     """The pipeline has replies before and after the job. The last one never leaves in whole."""
     await scene.ask(f"set long {'x' * 300_000}")
-    await scene.begin_attempts(before="ping;", after=";get long", reads=is_sent)
+    await scene.begin_attempts(before="ping;", after=";get long", window_bytes=WIDE_BYTES if is_sent else NARROW_BYTES)
     await trio.sleep(1)
     if end == "stop":
         await scene.stop()
@@ -306,6 +316,25 @@ async def test_blocking_command_has_its_reply_when_the_connection_ends(autojump_
             worker.replies.append(await worker.stream.receive_some() + await worker.stream.receive_some())
         await scene.hang_up()
     await scene.check(delivered=is_sent)
+
+
+async def test_blocking_command_is_delivered_in_the_middle_of_a_pipeline(autojump_clock, scene):
+    """The replies before the job leave so slowly that the reply after it is ready in time to join it."""
+
+    async def work(worker):
+        received = b""
+        while b"after" not in received:
+            await trio.sleep(0.02)
+            received += await worker.stream.receive_some(8_192)
+        worker.replies.append(received)
+
+    await scene.add_jobs()
+    await scene.send(before=f"echo {'x' * 200_000};", after=f";echo {'after' * 10_000}", window_bytes=8_192)
+    async with trio.open_nursery() as workers:
+        for worker in scene.workers:
+            workers.start_soon(work, worker)
+    await scene.hang_up()
+    await scene.check(delivered=True)
 
 
 @waited
@@ -326,6 +355,20 @@ async def test_blocking_command_waits_during_a_stop(autojump_clock, scene):
     await scene.add_jobs()
     await scene.check(delivered=False)
     assert not any(worker.replies for worker in scene.workers)
+
+
+async def test_blocking_command_finds_nothing_late_in_a_stop(autojump_clock, scene):
+    scene.stall(inward=True)
+    await scene.send()
+    await trio.sleep(0.1)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scene.stop)
+        await trio.sleep(DRAIN_S / 2 + 0.1)
+        scene.world.heal("IR")
+        nursery.cancel_scope.deadline = trio.current_time() + DRAIN_S / 4
+    assert not nursery.cancel_scope.cancelled_caught
+    await scene.add_jobs()
+    await scene.check(delivered=False)
 
 
 async def test_blocking_command_meets_a_stop_without_a_quorum(autojump_clock, scene):

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 from trio.testing import MockClock
 
 import epaxos
@@ -124,6 +125,20 @@ async def test_a_reply_in_the_kernel_survives_a_further_command(nursery: trio.Nu
         await stream.send_all(words("ping"))
         while len(reply) < len(value):
             reply += await stream.receive_some()
+
+
+async def test_a_stop_outlasts_a_client_that_goes_while_its_reply_is_in_the_kernel() -> None:
+    stopping = trio.Event()
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    with trio.fail_after(WITHIN_S):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(serve_clients, FakeReplica(), [listener], limits=LIMITS, until=stopping.wait))
+            with trio.socket.socket() as narrow:
+                narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+                await narrow.connect(listener.socket.getsockname())
+                await ask(trio.SocketStream(narrow), "echo", bytes(15_000))
+                stopping.set()
+                await trio.testing.wait_all_tasks_blocked()
 
 
 class Files(epaxos.Replicated):

@@ -86,6 +86,23 @@ async def test_a_number_without_a_result_is_given_to_a_question(
     assert [words for _, words in played.calls[-2:]] == [call(3, 2, *QUESTION), call(4, 3, b"INCR", b"k")]
 
 
+@pytest.mark.parametrize(("reply", "leaves_gap"), [(b":1\r\n", False), (b"-BUSY try again: not applied\r\n", True)])
+async def test_the_late_reply_to_a_cancelled_command_closes_its_gap_unless_it_is_an_error(
+    make_config: MakeConfig, autojump_clock: trio.testing.MockClock, reply: bytes, leaves_gap: bool
+) -> None:
+    async with trio.open_nursery() as nursery:
+        played = Played(make_config, nursery, scripted(b":0\r\n", reply, b":2\r\n", b":2\r\n"))
+        played.takes_s = 0.1
+        async with played.client(fifo=True) as kv:
+            await kv.incr("k")
+            with trio.move_on_after(0.05):
+                await kv.incr("k")
+            await trio.sleep(0.1)
+            await kv.incr("k")
+    question = [call(2, 1, *QUESTION)] if leaves_gap else []
+    assert [words for _, words in played.calls[2:]] == [*question, call(3, 2, b"INCR", b"k")]
+
+
 async def test_a_denied_question_ends_the_session_with_its_gap(make_config: MakeConfig) -> None:
     async with trio.open_nursery() as nursery:
         played = Played(make_config, nursery, scripted(*[b"-NOAUTH log in\r\n"] * 2, b":1\r\n"))

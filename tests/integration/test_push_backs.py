@@ -11,6 +11,7 @@ from epaxos.engine.submission import Backlog
 from epaxos.membership.changes import Job
 from epaxos.membership.plan import Plan
 from epaxos.net.endpoint import DRAIN_S
+from tests.support.fake_replica import request
 from tests.support.gateway import Site, ask, receive_rest, settled, words
 from tests.support.silence import world
 
@@ -145,6 +146,16 @@ async def test_a_stop_that_gives_up_logs_it(autojump_clock, nursery, is_cut_off,
     with trio.fail_after(within_s):
         await stop(site.gateway)
     assert "elements_lost" in (said := site.said.getvalue()) and "jobs" in said and "empty" not in said
+
+
+async def test_a_loss_is_logged_for_a_key_that_is_not_text(autojump_clock, nursery):
+    site = Site(nursery)
+    await ask(worker := await site.connect(), "rpush", b"\xff", "job")
+    site.replica.holding, site.replica.is_cut_off = True, True
+    await worker.send_all(request(b"brpop", b"\xff", b"0"))
+    await settled()
+    await stop(site.gateway)
+    assert "elements_lost" in site.said.getvalue()
 
 
 async def test_a_push_back_to_another_type_is_logged(autojump_clock, nursery):
