@@ -140,6 +140,32 @@ async def test_client_is_cancelled_at_every_step(autojump_clock, make_config, mo
     assert step > 50
 
 
+@pytest.mark.usefixtures("scripted")
+async def test_writes_that_wait_for_a_retired_session_go_on_in_a_new_one(
+    autojump_clock, make_config, monkeypatch, nursery
+):
+    """Objects and SQLite retire a session whose window is filled by slow writes."""
+    monkeypatch.setattr("epaxos.client.WINDOW", 2)
+    front = Front(nursery, "")
+    replica = front.site.replica
+    async with Client(make_config(1), connect=front.connect) as kv:
+        await kv.set("count", 0)
+        replica.holding = True
+        first = len(replica.submitted)
+        async with trio.open_nursery() as callers:
+            for _ in range(4):
+                callers.start_soon(kv.incr, "count")
+            await trio.sleep(0.01)
+            replica.holding = False
+            held = range(first, len(replica.submitted))
+            kv._session.retire_if_crowded()
+            await trio.sleep(0.01)
+            assert front.sessions == 2
+            for at in held:
+                replica.answer(at)
+        assert await kv.get("count") == b"4"
+
+
 # -- callers whose patience is shorter than a step that all of them need
 
 

@@ -90,6 +90,38 @@ async def test_client_that_has_moved_waits_for_writes_and_for_no_blocking_comman
         assert await kv.get("k") == b"second"
 
 
+async def test_client_that_has_moved_goes_on_when_its_earlier_connection_breaks(
+    autojump_clock: MockClock, world: World
+) -> None:
+    async with world.client() as kv:
+        await move_away(world, kv)
+        far, count = replica_of(kv), 0
+        with trio.fail_after(10):
+            async with trio.open_nursery() as tasks:
+                while replica_of(kv) == far:
+                    tasks.start_soon(kv.incr, "n")
+                    count += 1
+                    await trio.sleep(0.02)
+                world.wires[far][1].reset()
+        assert await kv.get("n") == b"%d" % count
+
+
+async def test_client_without_a_session_takes_an_unsent_write_along_and_leaves_no_copy(
+    autojump_clock: MockClock, world: World
+) -> None:
+    world.mute("CA")
+    async with world.client(retry_ms=0) as kv:
+        await kv.ping()
+        world.heal("CA")
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(kv.execute, "BLPOP", "jobs", 4)
+            await trio.sleep(0.01)
+            assert await kv.incr("n") == 1
+            assert replica_of(kv) == "CA"
+        await trio.sleep(1)
+        assert await kv.get("n") == b"1"
+
+
 @pytest.mark.parametrize(
     ("retry_ms", "command", "within_s"), [(30_000, "INCRBY", 2), (0, "INCRBY", 10), (30_000, "EVALSHA", 10)]
 )
