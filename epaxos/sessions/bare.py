@@ -1,7 +1,8 @@
 """A session for callers that keep track of their own attempts: `retry_s`, objects, SQLite, and their workers.
 
 Such a caller gives each number to one command, closes every number, and never resumes. So it needs none of the rules
-of `session.py`. Its copies may differ in their time and their seed, so they have no fingerprint.
+of `session.py`. The attempts at one command may differ in their timestamp and their random seed, so their stamps have
+no fingerprint.
 """
 
 from __future__ import annotations
@@ -29,4 +30,6 @@ class BareSession:
     def stamp(self, command: Command, number: int) -> Command:
         """Return a copy of an opaque command, under a number of this session."""
         stamp = Stamp(self.id, number, min(self.numbers.low_watermark, number - 1))
-        return (stamped_read if command[0].flags & READ else stamped)(command, stamp)  # written keys come first
+        if command[0].flags & READ:  # written keys come first, so this command writes no key
+            return stamped_read(command, stamp)
+        return stamped(command, stamp)

@@ -14,9 +14,9 @@ class Use:
     """The calls with one number."""
 
     calls: int = 0
-    """How many are under way."""
+    """How many calls are under way."""
     copies: int = 0
-    """How many were not rejected, including those under way. Each of them may take effect."""
+    """How many calls were not rejected, including those under way. Each of them may take effect."""
     fingerprint: bytes = b""
     """The fingerprint of the first call."""
     varies: bool = False
@@ -33,10 +33,26 @@ class Window:
         self.last = last
         """The highest number that was taken."""
         self.low_watermark = last
+        self.named = 0
+        """The highest number that a call has passed as `number`."""
+        self.skipped = 0
+        """The highest number that is known to be used without `Session.take`. That method goes on above it."""
         self.uses: defaultdict[int, Use] = defaultdict(Use)
 
+    @property
+    def highest(self) -> int:
+        """The highest number that is known to be in use."""
+        return max(self.last, self.named, self.skipped)
+
+    def skip(self, number: int) -> None:
+        """Keep `Session.take` from returning this number, or a lower one."""
+        self.skipped = max(self.skipped, number)
+
     def use(self, number: int) -> Use:
-        """Return the calls with a number. Up to the low watermark they are forgotten, so it assumes the worst."""
+        """Return the calls with a number.
+
+        Those up to the low watermark are forgotten, so they count as one unknown command that may have taken effect.
+        """
         return self.uses[number] if number > self.low_watermark else Use(copies=1, varies=True)
 
     def may_have_applied(self, number: int) -> bool:
@@ -58,7 +74,8 @@ class Window:
 
     def release(self, last: int) -> None:
         """Close all numbers up to `last`."""
-        released, self.low_watermark = self.upto(last), last
+        released = self.upto(last)
+        self.low_watermark = last
         for number in released:
             del self.uses[number]
         self._advance()
