@@ -281,8 +281,12 @@ async def test_retry_s_opens_again_if_only_the_incarnation_has_closed(autojump_c
 
 
 @pytest.mark.trio
-async def test_short_runs_end_only_the_private_sessions_of_earlier_runs_at_their_replica(autojump_clock, cluster_text):
-    async with running(small(cluster_text(3), sessions=8)) as cluster:
+@pytest.mark.parametrize(("limit", "sweep_from"), [(8, 500), (10_000, 4)])
+async def test_short_runs_end_only_the_private_sessions_of_earlier_runs_at_their_replica(
+    autojump_clock, cluster_text, monkeypatch, limit, sweep_from
+):
+    monkeypatch.setattr("epaxos.shell.retries.SWEEP_FROM", sweep_from)
+    async with running(small(cluster_text(3), sessions=limit)) as cluster:
         async with cluster.replicas["CA"].session(close=False) as resumable:
             pass
         await cluster.replicas["VA"].propose(b"peer", retry_s=60)
@@ -294,7 +298,7 @@ async def test_short_runs_end_only_the_private_sessions_of_earlier_runs_at_their
             await caught_up(cluster)
             sizes.append(len(table))
         assert resumable.id in map(str, kept) and kept < set(table)
-        assert sizes == [3, 4] * 4, "they are ended once the table is half full, and no sooner"
+        assert sizes == [3, 4] * 4, "they are ended once the table is large, and no sooner"
 
 
 @pytest.mark.trio
