@@ -12,9 +12,10 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.machines.interface import PlainLog
 from epaxos.machines.opaque import opaque_command
-from epaxos.sessions.stamps import RESULT_BYTES, WINDOW
+from epaxos.sessions.stamps import RESULT_BYTES, WINDOW, pack_open
 from epaxos.shell.driver import Driver
 from epaxos.shell.retries import CLOSE_S, Retries
+from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import (
     DELAY_US,
     ROUND_US,
@@ -24,6 +25,7 @@ from tests.support.cluster import (
     cut_off,
     linked,
     running,
+    set_world,
     small,
     until,
     write,
@@ -331,3 +333,29 @@ async def test_short_runs_end_the_session_that_a_stalled_replica_has_opened(auto
         await until(lambda: cluster.replicas["CA"].status()["sessions"])
         await (replica := await kill_and_restart(cluster, "CA")).propose(b"job", retry_s=60)
         assert replica.status()["sessions"] == 1
+
+
+@pytest.mark.trio
+async def test_short_runs_have_left_more_sessions_than_one_batch_can_end(autojump_clock, cluster_text):
+    limits = {"sessions": 400, "batch_bytes": 4096, "value_bytes": 1024, "key_bytes": 256}
+    async with running(small(cluster_text(1), **limits)) as cluster:
+        dispatcher = cluster.replicas["CA"].dispatcher
+        for _ in range(400):
+            await dispatcher.send_packed(pack_open(dispatcher.secret, dispatcher.new_session().as_private()))
+        await until(lambda: len(dispatcher.session_table) == 400)
+        assert await (await kill_and_restart(cluster, "CA")).propose(b"job", retry_s=10) == b"1"
+
+
+@pytest.mark.trio
+async def test_retry_s_in_a_new_cluster_waits_for_the_version_of_its_code(autojump_clock, make_config):
+    class Second(History, epaxos.VersionedMachine):
+        machine_version = 2
+
+        def apply(self, command):
+            return b"%d" % self.version_in_force
+
+    async with open_cluster(make_config(3), Second) as cluster, trio.open_nursery() as nursery:
+        set_world(cluster)
+        await cluster.start("CA")
+        nursery.start_soon(cluster.start, "VA")
+        assert await cluster.replicas["CA"].propose(b"first", retry_s=60) == b"2"
