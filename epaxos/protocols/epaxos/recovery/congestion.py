@@ -27,12 +27,12 @@ The wait is limited because the recovery may not need that link.
 
 
 class _Postponed(NamedTuple):
-    """A recovery that waits."""
+    """A recovery that is postponed until the links have drained, or until its coordinator has had time to finish."""
 
     ballot: Ballot
     """The ballot that was promised when the wait began."""
     early: bool
-    """The argument for `Recoverer.start`."""
+    """True if the recovery is to send Validate together with Recover: the `early` of `Recoverer.start`."""
     since_us: int
 
 
@@ -58,8 +58,9 @@ class Congestion:
         lasts at most `QUEUED_WAIT_US`. While a quorum answers Recover late, the recoveries themselves are stuck in
         queues. Every link then counts as congested, and the wait has no such limit.
 
-        A starving coordinator is awaited only on the keys of its batch. Say that A writes more than its links carry.
-        Otherwise each checkpoint would stop the healthy sites until A's Commit has passed A's whole queue (R13).
+        The batch of a starving coordinator is left to that coordinator, unless the batch holds up all other keys too.
+        Say that A writes more than its links carry. Without that exception, each checkpoint would stop the healthy
+        sites until A's Commit has passed A's whole queue (R13).
         """
         state = self.state
         now_us = state.now.mono_us
@@ -90,9 +91,11 @@ class Congestion:
         return not all(cleared)
 
     def _is_left_to_coordinator(self, instance: Instance) -> bool:
-        """True if this would be the first recovery of a batch that may be long, and its coordinator is starving (R11).
+        """True if the instance is not recovered yet, because its starving coordinator may still be sending it (R11).
 
-        A coordinator that has fallen silent gets only `QUEUED_WAIT_US` more.
+        This applies only to the first recovery, and only if the batch is slow to send or is unknown here.
+
+        Once the coordinator has fallen silent, the recovery waits for only `QUEUED_WAIT_US` more.
         """
         state = self.state
         lane = instance.id.lane
@@ -101,20 +104,21 @@ class Congestion:
             and lane != state.me
             and state.now.mono_us < min(state.peers.starving_until_us[lane], state.silent_at_us(lane) + QUEUED_WAIT_US)
             and lane not in state.peers.suspected
-            and (instance.batch is None or state.echoes.long_us(instance.batch) > 0)
+            and (instance.batch is None or state.echoes.is_slow_to_send(instance.batch))
         )
 
     def on_still_sending(self, peer: ReplicaId, message: StillSending) -> None:
         """Record that the coordinator of a lane is starving, and tell the other peers (R11).
 
-        On the coordinator's narrowest link, its own message may wait behind the batches that were dropped.
+        The message is passed on because, on the coordinator's narrowest link, the original may wait behind the batches
+        that were dropped.
         """
         self.state.peers.starves(message.lane, self.state.now.mono_us)
         if peer == message.lane:
             self.state.send(self.state.others_than({peer}), message)
 
     def on_majority(self, recovery: Recovery) -> None:
-        """Record that a majority has answered Recover, in time or late."""
+        """Record that a majority has answered Recover. Links count as congested if it was late, and otherwise not."""
         self._congested_until_us = self.state.now.mono_us + CONGESTED_US if self._is_late(recovery) else 0
 
     def _is_late(self, recovery: Recovery) -> bool:
@@ -126,9 +130,10 @@ class Congestion:
         return state.now.mono_us - recovery.since_us > due_us + 2 * state.disk.peer_us(state.now.mono_us)
 
     def waiting(self, *, early: bool) -> list[Instance]:
-        """Return the postponed instances with that argument. Forget those that a peer has decided or taken over.
+        """Return the instances that were postponed with this value of `early`.
 
-        Starting such a recovery would outbid that peer.
+        Those that are decided, or that a peer has begun to recover, are forgotten. A recovery from here would only
+        outbid that peer.
         """
         state = self.state
         self.postponed = {

@@ -79,7 +79,11 @@ class SingleCopy(Invariant):
     def _answer(self, incarnation: Incarnation, state: State, link: _Link, answer: RecoverOK) -> None:
         """After a restart, an earlier incarnation may have given the first answer."""
         is_first = incarnation.number == 1 and (answer.id, answer.ballot) not in link.answered
-        if is_first and state.now.version >= SHORT_RECOVERY_SINCE and state.echoes.is_large(answer.payload):
+        if (
+            is_first
+            and state.now.version >= SHORT_RECOVERY_SINCE
+            and state.echoes.exceeds_repeated_bytes(answer.payload)
+        ):
             raise self.no(f"{incarnation} answers the first Recover of {answer.id} with its batch")
         link.answered.add((answer.id, answer.ballot))
 
