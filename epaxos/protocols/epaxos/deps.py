@@ -6,8 +6,8 @@ and reads. A vector stands for every conflicting instance up to its slots (D1). 
 If a dependency were missing, two conflicting commands could each omit the other, and replicas would run them in
 different orders.
 
-A *lane* is the sequence of slots that one replica coordinates, and an instance is *registered* once it is in the index.
-`initDep` is the dependencies that its coordinator proposes. A recovery may decide a *NOP* in place of the command.
+An instance is *registered* once it is in the index. `initDep` is the dependencies that its coordinator proposes. A
+recovery may decide a *NOP* in place of the command.
 
 **No command is ordered only through another command** (D5). Say that w, x and z write one key, in that order, and x
 depends on w. It is not enough that z depends on x: x may become a NOP, which has no dependencies, and replicas could
@@ -138,7 +138,8 @@ class PyConflictIndex:
         self._check_vector(low_watermark)
         self._low_watermark = join(self._low_watermark, low_watermark)
         if not self._unswept:
-            self._unswept, self._keys = self._keys, {}
+            self._unswept = self._keys
+            self._keys = {}
 
     def tidy(self, count: int) -> None:
         """Check `count` more keys for garbage collection, and drop those without an id above the low watermark.

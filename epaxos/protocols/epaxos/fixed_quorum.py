@@ -5,12 +5,12 @@ one agreed time, and it waits for the farthest member of the fixed quorum. The o
 which is not a member, need the agreement of f members, where f is the number of crashes that the cluster survives (K5).
 So a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
 
-One replica chooses, so that requests do not compete: the connected voter with the lowest number (*lane*). It collects
-all round trips in a *survey*, and asks for a new epoch if another fixed quorum is better. That delays all commands, so
-the thresholds and waits below keep a small or brief gain from causing it. `protocol` calls `Chooser` at each tick.
+One replica chooses, so that requests do not compete: the connected voter with the lowest lane. It collects all round
+trips in a *survey*, and asks for a new epoch if another fixed quorum is better. That delays all commands, so the
+thresholds and waits below keep a small or brief gain from causing it. `protocol` calls `Chooser` at each tick.
 
-Wrong measurements cost time, never safety: any majority has a quorum member in the quorum of every recovery, which so
-learns what the fixed quorum may have decided.
+Wrong measurements cost time, never safety: the fixed quorum is a majority, so every recovery hears one of its members,
+and learns what the fixed quorum may have decided.
 
 An *epoch* is a period with one configuration, and only its end changes the fixed quorum (K0). Suppose that one epoch
 had two: A and B for the batch x, and B and C for the conflicting y. A answers x first, C answers y first, and B
@@ -34,13 +34,13 @@ from epaxos.protocols.interface import NOTHING, ProtocolConfig, Reconfigure
 from epaxos.quorums import quorums
 
 SURVEY_US: Final = 10_000_000
-"""The time between two surveys."""
+"""The time between two surveys, in which one replica collects the round trips of all to choose the fixed quorum."""
 WATCH_US: Final = 2_000_000
-"""The period over which batches are counted while there are no surveys."""
+"""While no surveys run, batches are counted over periods of this length, to see whether contention has begun."""
 SHARE_MIN: Final = 0.01
-"""The share of scheduled batches from which a fixed quorum is worth an epoch."""
+"""If at least this share of the batches is scheduled, a fixed quorum is worth the change of epoch that it takes."""
 SCHEDULED_MIN: Final = 3
-"""The fewest scheduled batches in a period for which a fixed quorum is worth an epoch."""
+"""A period with fewer scheduled batches than this never counts as contended, whatever their share."""
 GAIN_MIN: Final = 0.1
 """The share of the latency that another fixed quorum must save to replace the present one."""
 VOTED_COST: Final = 1.75
@@ -48,7 +48,7 @@ VOTED_COST: Final = 1.75
 FREE_US: Final = 1_000
 """The most latency that a new fixed quorum may add to an outside replica's uncontended batches (K5)."""
 HARM_US: Final = 5_000
-"""The most latency that the present fixed quorum may add to those batches.
+"""The most latency that the present fixed quorum may add to an outside replica's uncontended batches.
 
 Beyond it the fixed quorum counts as harmful. It is above `FREE_US`, so that jitter does not undo a fresh choice.
 """
@@ -62,17 +62,23 @@ STEADY_US: Final = 600_000_000
 The end of an epoch delays all commands by about three round trips.
 """
 BOOTSTRAP_US: Final = 4_000_000
-"""The time for which a new cluster must be connected, far apart and idle before it gets a fixed quorum without
-contention.
+"""A new cluster gets a fixed quorum even without contention, once it has been connected and idle for this long.
 
-That is eight pings, so a busy machine does not pass for a distant one.
+Its voters must also be far apart (`APART_US`). This time spans eight pings, so a machine that is briefly busy does not
+pass for a distant one.
 """
 APART_US: Final = 50_000
-"""The round trip to the farthest voter from which on that is done. Below it, a later change of epoch costs little."""
+"""A new, idle cluster gets a fixed quorum only if the round trip to its farthest voter is at least this long.
+
+Among nearer voters a change of epoch costs little, so it can wait until there is contention.
+"""
 BOOTSTRAP_SINCE: Final = 4
-"""The cluster version from which on that is done. A cluster changes no epoch by itself for being half upgraded."""
+"""The cluster version from which a new, idle cluster gets a fixed quorum.
+
+Below it, a cluster that is only partly upgraded must not change its epoch without a need.
+"""
 FAR_US: Final = 10_000_000
-"""The round trip of a link that neither end has measured, or to a replica that is silent. It rules the link out."""
+"""The round trip that is assumed for an unmeasured link, or to a silent replica. No choice will use such a link."""
 
 
 class Distances:
@@ -88,18 +94,23 @@ class Distances:
         return max(self._rtt_us[site][each] for each in members(fixed)) if fixed else VOTED_COST * self._fast_us[site]
 
     def free(self, choices: Iterable[int], slack_us: int) -> list[int]:
-        """Return the choices in which each outside replica reaches f of them as soon as its nearest fast quorum.
+        """Return the possible fixed quorums that do not slow the uncontended batches of the replicas outside them.
 
-        Such a choice is *free*: it adds at most `slack_us` to an uncontended batch, which waits for both.
+        Such a batch waits for the nearest fast quorum, and for f members of the fixed quorum. A choice is *free* if
+        every outside replica reaches f members at most `slack_us` later than that fast quorum.
         """
-        found, f = list(choices), self._sizes.f
+        found = list(choices)
+        f = self._sizes.f
         for site, row in self._rtt_us.items():
             reach = sum(1 << peer for peer, us in enumerate(row) if us <= self._fast_us[site] + slack_us)
             found = [fixed for fixed in found if fixed >> site & 1 or (fixed & reach).bit_count() >= f]
         return found
 
     def best(self, eligible: Iterable[ReplicaId], present: int = 0) -> int:
-        """Return the cheapest free choice, or `present` if that saves too little. 0 stands for no fixed quorum."""
+        """Return the fixed quorum with the lowest latency among the `free` ones, as a bitmap. 0 stands for none.
+
+        `present` is returned instead if the change would save less than `GAIN_MIN`.
+        """
         choices = map(sum, combinations([1 << site for site in eligible], self._sizes.slow))
         best = min(self.free(choices, FREE_US), key=self._cost_us, default=present)
         return best if self._cost_us(best) < (1 - GAIN_MIN) * self._cost_us(present) else present
@@ -111,9 +122,11 @@ class Distances:
 def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], list[float]]:
     """Return the fixed quorum that these replicas would choose, and the time of a contended batch at each.
 
-    For the planner. A replica with a near majority schedules nothing, so its batch takes the fast and the slow round.
+    The planner of topologies calls this. A replica with a near majority schedules nothing, so its batch takes the fast
+    and the slow round.
     """
-    sizes, distances = quorums(len(rtt_us)), Distances(len(rtt_us), dict(enumerate(rtt_us)))
+    sizes = quorums(len(rtt_us))
+    distances = Distances(len(rtt_us), dict(enumerate(rtt_us)))
     rows = [sorted(row) for row in rtt_us]
     is_near = [row[sizes.slow - 1] < NEAR_US for row in rows]
     fixed = 0 if all(is_near) else distances.best(range(sizes.n))
@@ -124,19 +137,23 @@ def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], l
 
 
 class Chooser:
-    """Surveys the round trips of all replicas, asks for a better fixed quorum by `Reconfigure`, and answers others'
-    surveys.
+    """Surveys the round trips of all replicas, and asks for a new epoch if another fixed quorum would be better.
+
+    It also answers the surveys of other replicas.
     """
 
     def __init__(self, state: State, contention: Contention, config: ProtocolConfig) -> None:
         self.state = state
         self._contention = contention
         self._is_first = not config.options
-        """True if these voters have never had a fixed quorum. The first need not wait: hot keys are slow without it."""
+        """True if these voters have never had a fixed quorum.
+
+        The first one is chosen without the usual wait, since hot keys are slow until then.
+        """
         self._is_new = self._is_first and config.first is None
-        """True if the cluster has never changed its epoch either."""
+        """True if the cluster has never had a fixed quorum, and has never changed its epoch."""
         self._idle: tuple[int, int] | None = None
-        """The monotonic time since which a new cluster is connected, far and idle, and the batches seen before."""
+        """For a new cluster of distant voters: (since when it is connected and idle, the batches seen until then)."""
         self._began_us: int | None = None
         self._period_us = 0
         """The monotonic time at which the present period ends. Each period has one survey at most."""
@@ -155,10 +172,12 @@ class Chooser:
         While there is a fixed quorum, surveys go on without contention, since a dead or distant member also slows the
         outside replicas. A survey that still lacks answers is concluded when its period ends.
         """
-        state, now_us = self.state, self.state.now.mono_us
+        state = self.state
+        now_us = self.state.now.mono_us
         if self._began_us is None:
             self._began_us = now_us
-        seen, scheduled = self._contention.seen - self._counts[0], self._contention.scheduled - self._counts[1]
+        seen = self._contention.seen - self._counts[0]
+        scheduled = self._contention.scheduled - self._counts[1]
         is_contended = self._is_bootstrapping() or scheduled >= max(SCHEDULED_MIN, SHARE_MIN * seen)
         if now_us < self._period_us and (self._has_asked or not is_contended):
             return
@@ -179,9 +198,10 @@ class Chooser:
     def _is_bootstrapping(self) -> bool:
         """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command.
 
-        All voters must be well, so that the choice sees every site. This replica's entry is then the only 0 of the row.
+        All voters must be well, so that the choice sees every site. `_row` then has a 0 only for this replica.
         """
-        state, seen = self.state, self._contention.seen
+        state = self.state
+        seen = self._contention.seen
         if not self._is_new or state.now.version < BOOTSTRAP_SINCE:
             return False
         row = self._row()
@@ -201,11 +221,11 @@ class Chooser:
         return tuple(us * peers.is_well(peer, self.state.now.mono_us) for peer, us in enumerate(peers.rtt_us))
 
     def on_survey(self, peer: ReplicaId) -> None:
-        """Answer with the round trips from here."""
+        """Answer a survey with this replica's round trips to its peers."""
         self.state.send((peer,), SurveyOK(epoch=EPOCH, rtts_us=self._row()), NOTHING)
 
     def on_survey_ok(self, peer: ReplicaId, message: SurveyOK) -> None:
-        """Take an acknowledgement, and conclude once all linked peers have given one."""
+        """Record a peer's round trips, and end the survey once all peers that are well have answered."""
         if self._answers:
             self._answers[peer] = message.rtts_us
             if all(other in self._answers for other, us in enumerate(self._row()) if us):
@@ -217,8 +237,10 @@ class Chooser:
         A survey that fewer than a majority have answered asks for no change. If A is cut off, all others look dead to
         it, and its measurements say nothing about the links between them.
         """
-        state, now_us = self.state, self.state.now.mono_us
-        rows, self._answers = self._answers, {}
+        state = self.state
+        now_us = self.state.now.mono_us
+        rows = self._answers
+        self._answers = {}
         wanted, wait_us = self._wanted(rows) if len(rows) >= state.quorums.slow else (state.fixed_quorum, 0)
         if wanted == state.fixed_quorum:
             self._unhappy_us = None
@@ -231,10 +253,10 @@ class Chooser:
     def _wanted(self, rows: Mapping[ReplicaId, Vector]) -> tuple[int, int]:
         """Return the fixed quorum that a survey asks for, and for how long surveys must ask for a change.
 
-        With `hold_us` at 0 nothing is scheduled, so a fixed quorum would only constrain the outside replicas. One that
-        is harmful or has lost a member is replaced even without contention, and by none if no choice is free. A healthy
-        one gives way only under contention, since only contended batches would gain. The wait of `BETTER_US` is part of
-        `STEADY_US`, so it may begin that much earlier.
+        With `hold_us` at 0 nothing is scheduled, so a fixed quorum would only constrain the outside replicas. A fixed
+        quorum that is harmful or has lost a member is replaced even without contention. If every choice would slow an
+        outside replica, the next epoch has none. A healthy fixed quorum gives way only under contention, since only
+        contended batches would gain. The wait of `BETTER_US` is part of `STEADY_US`, so it may begin that much earlier.
         """
         state = self.state
         if not state.hold_us:

@@ -1,18 +1,18 @@
-"""Freshness probes: how far must this replica execute to be current? They need no command in the log.
+"""Freshness reads, which ask how far this replica must execute to be current. They need no command in the log.
 
-`protocol` passes the engine's probes here, and `reads.py` has the reads of clients.
+`protocol` passes the engine's freshness reads here, and `reads.py` has the reads of clients.
 
-A *lane* is the sequence of slots that one replica coordinates. An acknowledged write is on the disks of a majority, and
-each of them remembers its slot after a restart: by its record, or by the slot up to which the log is compacted. So the
-highest slots that any majority names, lane by lane, cover every write that was acknowledged before the probe.
+An acknowledged write is on the disks of a majority, and each of them remembers its slot after a restart: by its record,
+or by the slot up to which the log is compacted. So the highest slots that any majority names, lane by lane, cover every
+write that was acknowledged before the freshness read began.
 
-Say that A and B have decided a write as A.7, and C has heard of A.6 only. C probes, B names A.7, and once C has
-executed that, its state is as fresh as the moment of its probe. The age that a stale read reports rests on this, and so
-do read leases (LC2). If C went by its own slots alone, it would report the replaced value as current.
+Say that A and B have decided a write as A.7, and C has heard of A.6 only. C asks, and B names A.7. Once C has executed
+that, its state is as fresh as the moment at which it asked. The age that a stale read reports rests on this, and so do
+read leases (LC2). If C went by its own slots alone, it would report the replaced value as current.
 
 The slots may cover too much: instances that are in flight, that become a NOP, or whose coordinator has died. That only
-delays the result, and further probes follow meanwhile. Nothing is saved or retransmitted: a lost message costs one
-probe.
+delays the result, and further freshness reads follow meanwhile. Nothing is saved or retransmitted: a lost message costs
+one freshness read.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING, Serve
 
 OPEN_MAX: Final = 16
-"""The most probes that may be unanswered. A further one replaces the oldest.
+"""The most freshness reads that may be unanswered. A further one replaces the oldest.
 
-Without a limit, probes would pile up while no majority answers. If this many followed within a round trip, each would
-be replaced before its answers came.
+Without a limit, they would pile up while no majority answers. If this many followed within a round trip, each would be
+replaced before its answers came.
 """
 
 
 class Freshness:
-    """Sends the freshness probes of this replica, and answers the probes of others."""
+    """Sends the freshness reads of this replica, and answers those of its peers."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         self._open: dict[BatchNumber, dict[ReplicaId, Vector]] = {}
-        """For each open probe, oldest first, the highest slots that each replica knew when it got the probe."""
+        """For each open freshness read, oldest first: the highest slots that each replica has answered with."""
 
     def copy(self, state: State) -> Freshness:
         """Return an independent copy that works on `state`."""
@@ -71,11 +71,11 @@ class Freshness:
     def on_highest_slots_ok(self, peer: ReplicaId, message: HighestSlotsOK) -> None:
         """Count an answer. One from before a restart is ignored, since it may lack writes that were acknowledged since.
 
-        So a probe is matched by its number and its *incarnation*, the run of the replica that sent it. The origin in
-        its name is not compared: that is a member id, which differs from the lane after a change of members.
+        So a freshness read is matched by its number and its *incarnation*, the run of the replica that sent it. The
+        origin in its name is not compared: that is a member id, which differs from the lane after a change of members.
 
-        `echo` sends the same question with the incarnation `PROBE`, to learn that a link has drained. It holds copies
-        of lost batches back until it gets the answer.
+        `echo` sends the same message as its probe, with the incarnation `PROBE`, to learn that a link has drained. It
+        holds copies of lost batches back until it gets the answer.
         """
         if message.incarnation == PROBE:
             self.state.echoes.on_echo(peer, message.number)

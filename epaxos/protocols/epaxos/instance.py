@@ -176,8 +176,7 @@ class Recovery:
     """The replicas whose answers to Recover were used, called Q. Each of them must also answer Validate, since any of
     them may know a conflicting instance that is not ordered against this instance."""
     k: int = 0
-    """The number of replicas in `quorum` that acknowledged exactly the dependencies that the coordinator proposed
-    (`initDep`).
+    """The number of replicas in `quorum` that acknowledged exactly the coordinator's dependencies (`initDep`).
 
     If it is too low, the instance cannot have been decided on the fast path.
     """
@@ -263,8 +262,10 @@ class Instance:
         self.nop = False
         """True if this replica's vote (in phase ACC) or the decision (in phase COM) is a NOP instead of `batch`."""
         self.dep: Vector = ()
-        """The dependencies in this replica's acknowledgement, latest vote or decision, whichever is newest. () before
-        any."""
+        """The dependencies in this replica's acknowledgement, latest vote or decision, whichever is newest.
+
+        Empty until there is one of those.
+        """
         self.batch: Batch | None = None
         self.init_dep: Vector | None = None
         """The dependencies that the coordinator proposed in PreAccept.
@@ -298,8 +299,10 @@ class Instance:
         self.stored_batch = False
         """True if the batch has been saved. It is written only once."""
         self.learned = False
-        """True once a `Learn` has told the executor the batch's keys, so that commands on other keys need not wait for
-        it."""
+        """True once a `Learn` has told the executor the batch's keys.
+
+        Commands on other keys then need not wait for this instance.
+        """
         self.executed = False
         self.answers: dict[ReplicaId, Vector] = {}
         """For a scheduled (hot-key) instance: the dependencies that each member of its quorum has acknowledged."""
@@ -378,7 +381,9 @@ def decode_record(id_: InstanceId, value: bytes, n: int) -> Instance:
         raise newer(f"the record of instance {id_}", fields[0], RECORD_VERSION)
     instance = Instance(id_)
     _, phase, instance.bal, instance.abal, instance.nop, dep, init_dep, ack_dep, *_ = fields
-    instance.kind, instance.oq, instance.tried = fields[8], fields[9], tuple(fields[11])
+    instance.kind = fields[8]
+    instance.oq = fields[9]
+    instance.tried = tuple(fields[11])
     instance.phase = _PHASES[phase]
     instance.dep = tuple(dep)
     instance.init_dep = None if init_dep is None else tuple(init_dep)

@@ -1,7 +1,8 @@
 """The three ways to commit an instance. Its coordinator chooses one, and safety does not depend on the choice.
 
 To *register* a batch is to enter it into the conflict index, so that answers about later batches name it. The *order
-quorum* is the majority that answers a scheduled batch. An epoch may have one *fixed quorum*, which is the usual one.
+quorum* is the majority that answers a scheduled batch. An epoch may have one *fixed quorum*, which is then the usual
+order quorum.
 
 Replicas at different sites get the batches on a hot key in different orders. Their answers then differ, which costs a
 second round trip. A *scheduled* batch avoids that: it names a time at which all register it.
@@ -22,7 +23,7 @@ VOTED: Final = 1
 """Scheduled: all replicas register the batch at one time, and vote for the union of the order quorum's
 acknowledgements."""
 UNANIMOUS: Final = 2
-"""As VOTED, with the fixed quorum as order quorum. Equal acknowledgements decide without votes.
+"""Scheduled, and acknowledged by the epoch's fixed quorum. If its acknowledgements are equal, no votes are needed.
 
 No other order quorum may decide so (K0). If A and B could decide x, and B and C a conflicting y, then only B would know
 which came first. After its crash, both recoveries would have to wait for it.
@@ -45,7 +46,7 @@ class Plan(NamedTuple):
 
 
 def bitmap(replicas: Iterable[ReplicaId]) -> int:
-    """Return a set of replicas as one bit for each."""
+    """Return a set of replicas as an integer, in which bit i is set for replica i."""
     return sum(1 << replica for replica in replicas)
 
 
@@ -56,10 +57,10 @@ def members(bits: int) -> tuple[ReplicaId, ...]:
 
 
 def options_of(fixed: int) -> bytes:
-    """Return the `ProtocolConfig.options` of an epoch with this fixed quorum, or with none: a 1, then the quorum
-    members' lanes.
+    """Return the `ProtocolConfig.options` of an epoch with the fixed quorum `fixed`, which is 0 if it has none.
 
-    The 1 tells "none" from empty options. Those mean that these voters have never chosen, and need not wait to do so.
+    The options are the byte 1, and then the lane of each member. The 1 tells "no fixed quorum" from empty options.
+    Empty options mean that these voters have never chosen a fixed quorum, so their first choice need not wait.
     """
     return bytes((1, *members(fixed)))
 

@@ -4,10 +4,10 @@ A *fast decision* is made by acknowledgements that equal `initDep`, the dependen
 *reveal* it is to execute or announce it. A coordinator reveals it once its own record of the decision is durable, or at
 once if all required acceptors have agreed (F2). That saves a write one sync.
 
-Among A, B and C, those of A's command x are A and B. Say that B agrees, A replies to its client, and loses the record
-of the decision in a power cut. A recovery now hears from A that it knows no decision, and that proves nothing. It may
-drop x only if it also hears a required acceptor that has not agreed (F3). Had C agreed and not B, A would have synced
-the decision before it replied, and would still know it.
+Among A, B and C, the required acceptors of A's command x are A and B. Say that B agrees, A replies to its client, and
+loses the record of the decision in a power cut. A recovery now hears from A that it knows no decision, and that proves
+nothing. It may drop x only if it also hears a required acceptor that has not agreed (F3). Had C agreed and not B, A
+would have synced the decision before it replied, and would still know it.
 
 `coordinator` and `recovery/verdict` call these functions. Any set is safe, as long as all replicas use the same. The
 sets here are the smallest with which recoveries end. docs/decisions/consensus.md has the counterexamples.
@@ -27,7 +27,8 @@ from epaxos.protocols.epaxos.state import State
 REQUIRED_SINCE: Final = 4
 """The cluster version from which on required acceptors replace the sync of a fast decision.
 
-F3 and F4 hold below it too, since replicas learn of the version at different times.
+Recoveries follow the rules F3 and F4 below this version too, since a coordinator may have learned of the version before
+the recoverer has.
 """
 
 
@@ -39,9 +40,9 @@ def required_acceptors(n: int, lane: ReplicaId, oq: int) -> tuple[ReplicaId, ...
     acceptor of the other. Say that C's agreement were enough for both A's x and B's conflicting y. If A and B lose
     their decisions and C stays down, only C knows which came first, and both recoveries must wait for it (S63).
 
-    Larger clusters have such runs with two dead replicas (S65), so there all replicas are required. They are also if
-    `oq` is not 0. The coordinator is then outside the *fixed quorum*, the majority that decides batches on hot keys by
-    itself, and one dead replica of that quorum could be the only one to know the order (S64).
+    Larger clusters have such runs with two dead replicas (S65), so there all replicas are required. All are also
+    required if `oq` is not 0. The coordinator is then outside the *fixed quorum*, the majority that decides batches on
+    hot keys by itself, and one dead replica of that quorum could be the only one to know the order (S64).
     """
     return (lane, (lane + 1) % n) if n == 3 and not oq else tuple(range(n))
 

@@ -25,11 +25,14 @@ GENEROUS_US: Final = 1_000_000
 Peers that stall again and again then cost one wait of `THRIFT_US` in this time, and not one for each request.
 """
 PREFERENCE_US: Final = 1_000
-"""How much longer the round trip to a preferred peer may be. Its answer saves a sync, which takes about this long."""
+"""A preferred peer is chosen even if its round trip is longer than another's by this much.
+
+Its answer spares the coordinator a sync, which takes about this long.
+"""
 
 
 class Thrift:
-    """Chooses the peers for one kind of request."""
+    """Chooses the few near peers that get a lone request. PreAccepts and reads each have their own `Thrift`."""
 
     def __init__(self, state: State, timer: str) -> None:
         self._state = state
@@ -48,18 +51,20 @@ class Thrift:
         Below `SCHEDULED_SINCE` no peer is skipped. An older release does not name in its proposals a batch that it has
         learned from a Commit alone, so it would miss its own fast path.
         """
-        state, peers = self._state, self._state.peers
+        state = self._state
+        peers = self._state.peers
         if len(peers.near) <= needed or state.now.mono_us < self._generous_until_us:
             return ()
         if state.now.version < SCHEDULED_SINCE:
             return ()
         state.effects.append(SetTimer(timer=self._timer, at_us=state.now.mono_us + THRIFT_US))
-        rtt_us, laggards = peers.rtt_us, self._laggards
+        rtt_us = peers.rtt_us
+        laggards = self._laggards
         ranked = sorted(peers.near, key=lambda p: (p in laggards, rtt_us[p] - PREFERENCE_US * (p in preferred)))
         return state.others_than({*ranked[:needed], *laggards.intersection(preferred)})
 
     def on_answer(self, peer: ReplicaId, sent_us: int) -> None:
-        """Stop treating a peer as a laggard if it has answered in time a request that left at `sent_us`."""
+        """Stop choosing a peer last, if it has promptly answered the request that left at `sent_us`."""
         if peer in self._laggards and self._state.now.mono_us - sent_us < THRIFT_US:
             self._laggards -= {peer}
 

@@ -59,7 +59,10 @@ _ANY: Final = "any"
 _IMPOSSIBLE: Final = frozenset(
     Cell("unknown", answer) for answer in ("RecoverOK", "ValidateOK", "ValidatePart", "Nack")
 )
-"""A replica has a durable record of an id before it asks about it, so no answer finds it without one."""
+"""The pairs of phase and message that cannot occur.
+
+A replica saves a record of an id before it asks about the id, so no answer finds the id unknown.
+"""
 
 
 def _about(message: Any) -> InstanceId:

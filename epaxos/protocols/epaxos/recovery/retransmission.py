@@ -26,7 +26,10 @@ RECOVERY_SAVES: Final = 6
 """How many sequential saves a recovery needs: one at the recoverer and one at a peer, in each of three rounds."""
 
 _Unasked = dict[tuple[ReplicaId, ...], list[Instance]]
-"""Peers -> the instances whose Recover they get again. It is sent last, so that consecutive slots share a message."""
+"""For each group of peers, the instances whose Recover must be resent to that group.
+
+They are collected first and sent at the end, so that consecutive slots share one message.
+"""
 
 
 class Retransmission:
@@ -118,9 +121,9 @@ class Retransmission:
     def back_off_us(self, id_: InstanceId) -> int:
         """Return the pause before the next attempt to recover `id_`.
 
-        It doubles with this replica's attempts, or with the rounds of ballots that all have used if those are more.
-        Round trips may be longer than any that was measured. With a fixed pause, recoverers would then outbid each
-        other for ever.
+        The pause doubles with each attempt of this replica. If the ballot shows that the replicas together have made
+        more rounds of attempts, it doubles with each of those instead. Round trips may be longer than any that was
+        measured. With a fixed pause, recoverers would then outbid each other for ever.
         """
         instance = self.state.live.get(id_)
         rounds = 0 if instance is None else min(instance.bal // self.state.n, ROUNDS_MAX)

@@ -3,7 +3,8 @@
 `epaxos recover` calls it through `Protocol.salvage`. It only reads the logs. A running replica never uses it.
 
 A *NOP* is a decision without effect. An id that a guess depends on needs a decision too, or that guess could never
-execute. A dependency on a slot includes all lower slots of its *lane*, the slots that one replica (its *owner*) fills.
+execute. A dependency on a slot includes all lower slots of its lane. The *owner* of a slot is the replica whose lane it
+is in.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
 
 
 def _is_reserved(owner: State, id_: InstanceId) -> bool:
-    """True if the slot is within its owner's reservation, and a start of the owner has begun to recover it.
+    """True if the owner had reserved the slot, and began to recover it after a restart, so that it has a record.
 
-    An old copy of a disk is not started, so it has no such record. Its replica may have used the slot later.
+    The reservation alone proves nothing. In an old copy of a disk, the slot may be reserved and without a record
+    although the replica went on to use it.
     """
     return id_.slot <= stored_high_water_mark(owner.log) and owner.load(id_) is not None
 
@@ -61,7 +63,8 @@ def _guesses(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
 
 def _unexecuted(state: State, executed: Frontier) -> Iterator[Instance]:
     for lane, slot in enumerate(executed.watermark):
-        first, last = InstanceId(EPOCH, slot + 1, lane), InstanceId(EPOCH, 0, lane + 1)
+        first = InstanceId(EPOCH, slot + 1, lane)
+        last = InstanceId(EPOCH, 0, lane + 1)
         for key, _ in state.log.scan(record_key(b"i", first), record_key(b"i", last)):
             if (id_ := record_id(key)) not in executed and (instance := state.load(id_)) is not None:
                 yield instance

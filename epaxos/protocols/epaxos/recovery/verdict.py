@@ -130,8 +130,8 @@ def from_competitors(state: State, id_: InstanceId, recovery: Recovery) -> Verdi
       waits for y. It keeps x once y is a NOP or depends on x (W2).
     """
     assert recovery.candidate is not None and recovery.candidate.payload is not None
-    keep: Verdict | None
-    keep, give_up = (recovery.candidate.payload, recovery.candidate.dep), (NOP, state.zero)
+    keep: Verdict | None = (recovery.candidate.payload, recovery.candidate.dep)
+    give_up = (NOP, state.zero)
     # Some conflicting instances went unreported, and any of them may prove that the recovered command was not decided.
     # So never keep the command (W6).
     if recovery.is_partial:
