@@ -14,6 +14,11 @@ async def test_thin_site_delays_no_checkpoint_of_a_new_epoch(autojump_clock):
     assert figures.wait_s <= 2 and not figures.not_ready_s
 
 
+async def test_near_site_that_overloads_its_own_links_delays_no_other_keys(autojump_clock):
+    scene = Scene(loaded="thin", is_near=True, barrier="keyless", barrier_s=2, mbit=0.5, excess=2, load_s=30)
+    assert (await play(scene)).wait_s <= 2
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.long) for seed in range(1, 61)]
 )

@@ -47,7 +47,10 @@ class Scene:
     kb: int = 100
     load_s: int = 100
     barrier: str = "checkpoint"
-    """What conflicts with all keys every ten seconds: a "checkpoint", a "keyless" write, or "none"."""
+    """What conflicts with all keys every `barrier_s`: a "checkpoint", a "keyless" write, or "none"."""
+    barrier_s: int = 10
+    is_near: bool = False
+    """True if the thin sites are the nearest peers of all."""
     is_busy: bool = False
     """True if thin sites begin two small writes a second, without waiting for the last."""
     is_hot: bool = False
@@ -89,6 +92,8 @@ def draw(seed: int) -> Scene:
         victim=thin if has_spare else 0,
         at_s=rng.randrange(5, 50),
         for_s=rng.choice([1, 3, 8, 20]),
+        barrier_s=rng.choice([3, 10, 10]),
+        is_near=rng.random() < 0.25,
     )
 
 
@@ -136,7 +141,7 @@ class _Play:
             delay_us = random.Random(f"{self.scene.seed} {pair}").randrange(10_000, 110_000)
             is_thin = bool(set(pair) & set(self.thin))
             for wire in self.cluster.network.wires(*pair):
-                wire.delay_us = delay_us
+                wire.delay_us = delay_us // 10 if is_thin and self.scene.is_near else delay_us
                 wire.bytes_per_s = int((self.scene.mbit if is_thin else WIDE_MBIT) * MBIT)
                 wire.window_bytes = self.scene.buffer_kb << 10 if is_thin else 1 << 22
 
@@ -181,7 +186,7 @@ class _Play:
 
     async def conflict(self) -> None:
         while self.scene.barrier != "none":
-            await trio.sleep(10)
+            await trio.sleep(self.scene.barrier_s)
             if self.scene.barrier == "keyless":
                 await self.write(self.names[-1], None)
             else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from epaxos.net.backlog import STUCK_BYTES, BacklogMeter
+from epaxos.net.backlog import DISTANCE_SAMPLES, STUCK_BYTES, BacklogMeter
 
 
 def backlogs_ms(rtts_ms, *, ahead_bytes, outbox_bytes=0):
@@ -27,7 +27,7 @@ def test_round_trips_that_grow_and_shrink_under_load_are_a_backlog_before_the_ou
 
 
 def test_steady_round_trips_are_a_backlog_while_the_outbox_is_stuck():
-    assert backlogs_ms([5_000] * 20, ahead_bytes=200_000, outbox_bytes=STUCK_BYTES + 1) == [4_900] * 20
+    assert backlogs_ms([5_000] * 99, ahead_bytes=200_000, outbox_bytes=STUCK_BYTES + 1) == [4_900] * 99
 
 
 def test_longer_route_is_distance_at_once_on_an_idle_link():
@@ -36,3 +36,7 @@ def test_longer_route_is_distance_at_once_on_an_idle_link():
 
 def test_longer_route_is_distance_after_a_few_pings_on_a_loaded_link():
     assert backlogs_ms([2_000] * 20, ahead_bytes=200_000)[8:] == [0] * 12
+
+
+def test_longer_route_with_jitter_becomes_distance_on_a_loaded_link():
+    assert max(backlogs_ms([1_000, 1_400] * 50, ahead_bytes=200_000)[DISTANCE_SAMPLES:]) == 400

@@ -122,12 +122,20 @@ class Congestion:
         self._congested_until_us = self.state.now.mono_us + CONGESTED_US if self._is_late(recovery) else 0
 
     def _is_late(self, recovery: Recovery) -> bool:
-        """True if the nearest majority should have answered Recover by now: after a round trip and two saves."""
+        """True if the nearest majority should have answered Recover by now: after a round trip and two saves.
+
+        A minority whose links are full is not expected to answer, however near it is (R13). Otherwise each recovery
+        through a farther peer would seem late, and the next one would await that minority's echo without a limit.
+        """
         state = self.state
         peers = state.peers
-        rtts_us = sorted(peers.rtt_us[p] or peers.round_trip_us for p in state.others if p not in peers.gone)
-        due_us = max(rtts_us[: state.quorums.slow - 1], default=0) + state.retry_us
-        return state.now.mono_us - recovery.since_us > due_us + 2 * state.disk.peer_us(state.now.mono_us)
+        now_us = state.now.mono_us
+        needed = state.quorums.slow - 1
+        alive = [p for p in state.others if p not in peers.gone]
+        prompt = [p for p in alive if p not in peers.left_behind and now_us >= peers.sending_until_us[p]]
+        rtts_us = sorted(peers.rtt_us[p] or peers.round_trip_us for p in (prompt if len(prompt) >= needed else alive))
+        due_us = max(rtts_us[:needed], default=0) + state.retry_us
+        return now_us - recovery.since_us > due_us + 2 * state.disk.peer_us(now_us)
 
     def waiting(self, *, early: bool) -> list[Instance]:
         """Return the instances that were postponed with this value of `early`.
