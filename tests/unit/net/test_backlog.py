@@ -5,38 +5,40 @@ from __future__ import annotations
 from collections import deque
 
 from epaxos.net.backlog import DISTANCE_SAMPLES, STUCK_BYTES, BacklogMeter
+from epaxos.net.outbox import Outbox
 
 
-def backlogs_ms(rtts_ms, *, ahead_bytes, outbox_bytes=0):
+def backlogs_ms(rtts_ms, *, sent_bytes, outbox_bytes=0):
     """Ping an idle link of 100 ms, and then a loaded one with these round trips. Return the backlog of each."""
-    meter = BacklogMeter()
+    outbox = Outbox(max_bytes=1 << 30)
+    meter = BacklogMeter(outbox)
     recent_us = deque([100_000], maxlen=8)
-    meter.on_ping(1 << 30)  # the outbox is older than the connection
-    assert meter.backlog_us(recent_us, 0) == 0
+    assert meter.backlog_us(recent_us) == 0
+    outbox.queue_bytes = outbox_bytes
     found = []
-    for number, rtt_ms in enumerate(rtts_ms, 1):
-        meter.on_ping((1 << 30) + number * ahead_bytes)
+    for rtt_ms in rtts_ms:
+        outbox.taken_bytes += sent_bytes
         recent_us.append(rtt_ms * 1_000)
-        found.append(meter.backlog_us(recent_us, outbox_bytes) // 1_000)
+        found.append(meter.backlog_us(recent_us) // 1_000)
     return found
 
 
 def test_round_trips_that_grow_and_shrink_under_load_are_a_backlog_before_the_outbox_fills():
     rtts_ms = [*range(300, 3_000, 200), 1_000]
-    assert backlogs_ms(rtts_ms, ahead_bytes=200_000) == [each - 100 for each in rtts_ms]
+    assert backlogs_ms(rtts_ms, sent_bytes=200_000) == [each - 100 for each in rtts_ms]
 
 
 def test_steady_round_trips_are_a_backlog_while_the_outbox_is_stuck():
-    assert backlogs_ms([5_000] * 99, ahead_bytes=200_000, outbox_bytes=STUCK_BYTES + 1) == [4_900] * 99
+    assert backlogs_ms([5_000] * 99, sent_bytes=200_000, outbox_bytes=STUCK_BYTES + 1) == [4_900] * 99
 
 
 def test_longer_route_is_distance_at_once_on_an_idle_link():
-    assert backlogs_ms([2_000] * 20, ahead_bytes=1_000) == [0] * 20
+    assert backlogs_ms([2_000] * 20, sent_bytes=1_000) == [0] * 20
 
 
 def test_longer_route_is_distance_after_a_few_pings_on_a_loaded_link():
-    assert backlogs_ms([2_000] * 20, ahead_bytes=200_000)[8:] == [0] * 12
+    assert backlogs_ms([2_000] * 20, sent_bytes=200_000)[8:] == [0] * 12
 
 
 def test_longer_route_with_jitter_becomes_distance_on_a_loaded_link():
-    assert max(backlogs_ms([1_000, 1_400] * 50, ahead_bytes=200_000)[DISTANCE_SAMPLES:]) == 400
+    assert max(backlogs_ms([1_000, 1_400] * 50, sent_bytes=200_000)[DISTANCE_SAMPLES:]) == 400

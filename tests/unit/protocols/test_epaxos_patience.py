@@ -18,28 +18,27 @@ PACKED = {
     "keyed": pack_commands(SECRET, [LONG]),
     "keyless": pack_commands(SECRET, [whole(LONG)]),
     "checkpoint": pack_barrier(),
+    "other key": pack_commands(SECRET, [set_("other", "v")]),
 }
 
 
 @pytest.mark.parametrize(
-    ("of_a", "waiting", "is_recovered"),
+    ("of_a", "of_c", "is_recovered"),
     [
-        ("keyed", "keyed", False),
-        ("keyed", "keyless", True),
-        ("keyed", "checkpoint", True),
-        ("keyless", "keyless", False),
-        ("keyless", "checkpoint", True),
-        ("unknown", "keyless", False),
-        ("unknown", "checkpoint", True),
+        ("keyed", ["other key"], False),
+        ("keyed", ["keyless", "other key"], True),
+        ("keyed", ["checkpoint", "other key"], True),
+        ("keyed", ["checkpoint", "keyed"], False),
+        ("keyless", ["checkpoint", "other key"], False),
     ],
 )
-def test_batch_of_a_starving_coordinator_is_recovered_only_if_other_keys_wait(of_a, waiting, is_recovered):
+def test_batch_of_a_starving_coordinator_is_recovered_only_if_other_keys_wait(of_a, of_c, is_recovered):
     cluster = ByHand(3)
     cluster.turn(B, Heard(peer=A, is_sending=True), Receive(peer=A, message=StillSending(epoch=0, lane=A)))
-    for lane, kind in (A, of_a), (C, waiting):
-        if kind != "unknown":
-            batch = Batch.of(BatchNumber(lane, 1, 1), PACKED[kind], version=NEWEST_VERSION)
-            message = PreAccept(id=InstanceId(0, 1, lane), payload=batch, init_dep=(0, 0, 0))
+    for lane, kinds in (A, [of_a]), (C, of_c):
+        for slot, kind in enumerate(kinds, 1):
+            batch = Batch.of(BatchNumber(lane, 1, slot), PACKED[kind], version=NEWEST_VERSION)
+            message = PreAccept(id=InstanceId(0, slot, lane), payload=batch, init_dep=(0, 0, 0))
             cluster.turn(B, Receive(peer=lane, message=message))
     cluster.poke(B, lambda protocol: protocol.recovery.start([protocol.state.touch(InstanceId(0, 1, A))]))
     assert cluster.sites[B].protocol.recovery.started == is_recovered

@@ -71,7 +71,7 @@ class Congestion:
         full = state.others if is_congested else sorted(state.peers.queued)
         awaited = [peer for peer in full if peer not in state.peers.suspected and now_us < state.silent_at_us(peer)]
         spared = [each.id for each in instances if self._is_left_to_coordinator(each)]
-        left = set(spared).difference(state.holding_all_keys(spared))
+        left = set(spared).difference(state.holding_other_keys(spared))
         admitted = []
         for instance in instances:
             before = self.postponed.pop(instance.id, None)
