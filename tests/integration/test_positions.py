@@ -76,7 +76,7 @@ async def test_position_of_all_keys_is_exact_at_its_disk_and_repeats_from_a_chec
         await cluster.start("CA")
         assert await payloads(cluster.replicas["CA"], text) == "e"
         error = await refusal(cluster.replicas["VA"], text)
-        assert "another replica" in error.cause
+        assert error.only_repeats and copy.copy(error).only_repeats
         assert await payloads(cluster.replicas["IR"], error.first) == "c d e"
 
 
@@ -114,7 +114,8 @@ async def test_position_of_an_iterator_follows_the_given_entries_and_passes_chec
         await write(ca, "d")
         assert await payloads(ca, entries.position, key) == "d"
         error = await refusal(ca, last.position, key)
-        assert "log_bytes" in error.cause and await payloads(ca, error.first, key) == "d"
+        assert "log_bytes" in error.cause and not error.only_repeats
+        assert await payloads(ca, error.first, key) == "d"
 
 
 @pytest.mark.trio
@@ -253,7 +254,7 @@ async def test_a_restore_keeps_only_the_positions_of_one_key_whose_entries_it_ha
         assert [await payloads(replica, each.position, b"k") for each in (a, c)] == ["c d e", "d e"]
         for text, key in (others | {each.position: b"k" for each in (bad, lost, later)}).items():
             error = await refusal(replica, text, key)
-            assert error.first == "" and "restore" in error.cause
+            assert error.first == "" and "restore" in error.cause and not error.only_repeats
 
 
 @pytest.mark.trio

@@ -28,11 +28,11 @@ from epaxos.engine.snapshot.offsets import KeyReader
 from epaxos.errors import LogTruncated
 from epaxos.storage.damage import SpoiledRecord
 
-_OTHER_LOG: Final = (
+OTHER_LOG: Final = (
     "the position is from before a restore, or from another cluster, and this log may have other entries before it. "
     "Start from a snapshot, or from the beginning"
 )
-_OTHER_ORDER: Final = (
+OTHER_ORDER: Final = (
     "the position is from another replica, or this replica has since got its entries in another order. `first` is the "
     "checkpoint before it: drop the entries whose id the consumer has had"
 )
@@ -107,8 +107,8 @@ class TextReader:
         """Return the error for a first position that is not of this log."""
         start = self._start
         if start is not None and start.kind is Kind.ALL_KEYS and start.cluster == origin.cluster:
-            return self._error(text_of_checkpoint(origin.cluster, start.checkpoint), _OTHER_ORDER)
-        return self._error("", _OTHER_LOG)
+            return self._error(text_of_checkpoint(origin.cluster, start.checkpoint), OTHER_ORDER)
+        return self._error("", OTHER_LOG)
 
     def _truncated(self, error: LogTruncated, history: History, origin: Origin) -> LogTruncated:
         """Return the error with texts for an error with numbers."""
@@ -118,7 +118,7 @@ class TextReader:
             return self._error(self._text_at(error.first, origin), error.cause)
         # After a fetch, the cursor `error.first` skips retained entries that the consumer may or may not have had.
         if self._checkpoint >= history.first_checkpoint and error.after:
-            return self._error(text_of_checkpoint(origin.cluster, self._checkpoint), _OTHER_ORDER)
+            return self._error(text_of_checkpoint(origin.cluster, self._checkpoint), OTHER_ORDER)
         if self._checkpoint < history.first_checkpoint:
             return self._error(text_of_checkpoint(origin.cluster, history.first_checkpoint), history.cause_of_loss)
         return self.refusal(origin)  # the checkpoint is in the gap that a restore has left
@@ -129,7 +129,9 @@ class TextReader:
         return Position(Kind.ALL_KEYS, *origin, self._checkpoint, place).text
 
     def _error(self, first: str, cause: str) -> LogTruncated:
-        return LogTruncated(self.position, first, cause=cause, unit="position")
+        error = LogTruncated(self.position, first, cause=cause, unit="position")
+        error.only_repeats = cause == OTHER_ORDER
+        return error
 
 
 def recent_text(history: History, origin: Origin, checkpoint: int, *, has_key: bool) -> str:
