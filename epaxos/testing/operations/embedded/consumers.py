@@ -1,4 +1,4 @@
-"""Consumers of the log, which keep their positions as the manual says, across replicas and restores."""
+"""Consumers of the log that keep numbers as the reference says, across replicas and restores."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Consumer:
         went_back = self._restores and min(life.restored[self._restores - 1 :]) < life.restored[self._restores - 1]
         host = PROCESS.get().host
         has_snapshot_only = life.restored or not life.retains_log or host.identity.get("joined") or host in life.misread
-        is_due = went_back or (is_truncated and life.machine and has_snapshot_only)
+        is_due = went_back or (is_truncated and (life.was_damaged or (life.machine and has_snapshot_only)))
         demand(is_due, f"a consumer's position is refused: by {self._kind} at {replica.name}, {error}")
         snapshot, copy = await replica.snapshot() if life.machine else epaxos.Snapshot(0, []), Lists()
         check_alive()

@@ -59,6 +59,8 @@ class Life(World):
         """The duration of the next call of a machine's method at a host."""
         self.misread: set[Host] = set()
         """The hosts that have given up their log, since their `load` could not read the state that it went on from."""
+        self.was_damaged = False
+        """True once a record of the log was damaged at any host."""
         self._sources: dict[str, str] = {}
         """The source that a voter's log advises for each late site."""
 
@@ -181,6 +183,8 @@ class Life(World):
         """Return the items of a key. A plain log is read to its end."""
         if self.machine is None:
             return [(self.journal.item_of(entry), "") async for entry in replica.log(key=key.encode(), follow=False)]
+        if self.noise.random() < 0.5 and not PROCESS.get().may_fail:  # without the machine, a function is a TypeError
+            return await replica.read(partial(Lists.listing, key=key), reads=[key.encode()], stale=stale)
         answer = await replica.read(key.encode(), reads=[key.encode()], stale=stale)
         demand(answer, f"a read is answered without the machine: at {replica.name}")
         return [(item, result) for item, result in json.loads(answer)]

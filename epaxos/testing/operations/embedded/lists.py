@@ -36,6 +36,10 @@ class Lists(epaxos.VersionedMachine):
         items.append((command.rstrip().decode(), f"{len(items)} {min(self.version_in_force, self.machine_version)}"))
         return items[-1][1].encode()
 
+    def listing(self, key: str) -> Listing:
+        """Return a copy of a key's list."""
+        return [(item, result) for item, result in self.lists.get(key, ())]
+
     def save(self) -> list[bytes]:
         """Return the state, which each `snapshot_version` wraps once more."""
         self.on_work("save")
