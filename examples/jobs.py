@@ -18,7 +18,7 @@ QUEUE = [b"jobs"]
 
 
 class Jobs(epaxos.VersionedMachine):
-    """`put JOB`, `take WORKER` (`NUMBER JOB`, or nothing), `done NUMBER`, `list`."""
+    """`put JOB`, `take WORKER` (`NUMBER JOB`, or nothing), `done NUMBER`."""
 
     def __init__(self) -> None:
         self.waiting: list[str] = []
@@ -32,8 +32,8 @@ class Jobs(epaxos.VersionedMachine):
             verb, _, what = command.decode().partition(" ")
         except UnicodeDecodeError:
             raise epaxos.Refused("a command is UTF-8") from None
-        if verb != "list" and not (verb in ("put", "take", "done") and what):
-            raise epaxos.Refused("expected `put JOB`, `take WORKER`, `done NUMBER` or `list`")
+        if verb not in ("put", "take", "done") or not what:
+            raise epaxos.Refused("expected `put JOB`, `take WORKER` or `done NUMBER`")
         if verb == "put":
             self.waiting.append(what)
         elif verb == "take" and self.waiting:
@@ -43,12 +43,10 @@ class Jobs(epaxos.VersionedMachine):
             return f"{self.count} {job}".encode()
         elif verb == "done":
             self.taken.pop(what, None)
-        elif verb == "list":
-            return json.dumps([self.waiting, self.count, self.taken], sort_keys=True).encode()
         return b""
 
     def save(self) -> Iterable[bytes]:
-        return [self.apply(b"list")]
+        return [json.dumps([self.waiting, self.count, self.taken], sort_keys=True).encode()]
 
     def load(self, chunks: Iterable[bytes]) -> None:
         self.waiting, self.count, self.taken = json.loads(b"".join(chunks))
@@ -56,7 +54,7 @@ class Jobs(epaxos.VersionedMachine):
 
 async def work(replica: epaxos.Replica, worker: str) -> None:
     """Take a job for each one that was put. With `retry_s`, a `take` whose reply is lost takes no second job."""
-    async for entry in replica.log():
+    async for entry in replica.log(after=""):
         if entry.payload.startswith(b"put "):
             taken = await replica.propose(f"take {worker}".encode(), writes=QUEUE, retry_s=3600)
             number, _, job = taken.decode().partition(" ")
@@ -72,8 +70,8 @@ async def main(name: str, verb: str, *words: str) -> None:
             await work(replica, *words)
         for job in words:
             await replica.propose(f"put {job}".encode(), writes=QUEUE, retry_s=300)
-        waiting, _, taken = json.loads(await replica.read(b"list", reads=QUEUE, retry_s=300))
-        print(len(waiting), "wait,", len(taken), "are being done", flush=True)
+        waiting, taken = await replica.read(lambda jobs: (len(jobs.waiting), len(jobs.taken)), reads=QUEUE, retry_s=300)
+        print(waiting, "wait,", taken, "are being done", flush=True)
         await trio.sleep_forever()
 
 

@@ -24,7 +24,7 @@ def booked(amount: int, version: int) -> int:
 
 
 class Ledger(epaxos.VersionedMachine):
-    """A command is an account and an amount. A query has no amount."""
+    """A command is an account and an amount."""
 
     machine_version = 1
 
@@ -36,14 +36,12 @@ class Ledger(epaxos.VersionedMachine):
             account, amount = json.loads(command)
         except (ValueError, TypeError, RecursionError):
             account = amount = None
-        if not isinstance(account, str) or not (amount is None or (type(amount) is int and abs(amount) <= 10**9)):
+        if not isinstance(account, str) or type(amount) is not int or abs(amount) > 10**9:
             raise epaxos.Refused("expected an account and a whole amount")
-        balance = self.balances.get(account, 0)
-        if amount is not None:
-            balance += booked(amount, self.version_in_force)
-            if balance < 0:
-                raise epaxos.Refused("the account would be overdrawn")
-            self.balances[account] = balance
+        balance = self.balances.get(account, 0) + booked(amount, self.version_in_force)
+        if balance < 0:
+            raise epaxos.Refused("the account would be overdrawn")
+        self.balances[account] = balance
         return str(balance).encode()
 
     def save(self) -> Iterable[bytes]:
@@ -54,29 +52,35 @@ class Ledger(epaxos.VersionedMachine):
 
 
 async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
-    """Copy each entry of the log into SQLite. Entries since the last checkpoint come again, and their ids drop them."""
+    """Copy each payment of the log into SQLite, together with the position after it."""
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = NORMAL")  # what a power cut takes is read again
-    db.execute("CREATE TABLE IF NOT EXISTS entries (id PRIMARY KEY, checkpoint, account, amount, refused)")
-    db.execute("CREATE INDEX IF NOT EXISTS by_account ON entries (account)")
-    insert = "INSERT OR IGNORE INTO entries VALUES (?, ?, ?, ?, ?)"
-    (checkpoint,) = db.execute("SELECT max(checkpoint) FROM entries").fetchone()
-    if checkpoint is None:  # a new file begins with the balances of the last snapshot
-        (checkpoint, chunks), copy = await replica.snapshot(), Ledger()
-        if checkpoint:
-            copy.load(chunks)
+    db.execute("CREATE TABLE IF NOT EXISTS payments (id PRIMARY KEY, account, amount)")
+    db.execute("CREATE INDEX IF NOT EXISTS by_account ON payments (account)")
+    db.execute("CREATE TABLE IF NOT EXISTS saved (position)")
+    insert = "INSERT OR IGNORE INTO payments VALUES (?, ?, ?)"
+    if not db.execute("SELECT * FROM saved").fetchall():  # a new file begins with the balances of the last snapshot
+        snapshot, copy = await replica.snapshot(), Ledger()
+        if snapshot.checkpoint:
+            copy.load(snapshot.chunks)
         with db:
-            db.executemany(insert, ((f"opening {a}", checkpoint, a, n, False) for a, n in copy.balances.items()))
-    try:
-        async for entry in replica.log(checkpoint=checkpoint):
-            account, amount = (None, None) if entry.refused else json.loads(entry.payload)
-            if amount is not None:
-                amount = booked(amount, entry.machine_version)
-            with db:
-                db.execute(insert, (entry.id, entry.checkpoint, account, amount, entry.refused))
-    except epaxos.LogTruncated as error:
-        app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
-        log.error("the statements have stopped: %s", app.state.gap)
+            db.executemany(insert, ((f"opening {name}", name, amount) for name, amount in copy.balances.items()))
+            db.execute("INSERT INTO saved VALUES (?)", (snapshot.position,))
+    [(saved,)] = db.execute("SELECT * FROM saved")
+    while not app.state.gap:
+        try:
+            async for entry in replica.log(after=saved):
+                with db:
+                    if not entry.refused:
+                        account, amount = json.loads(entry.payload)
+                        db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
+                    db.execute("UPDATE saved SET position = ?", (entry.position,))
+            return
+        except epaxos.LogTruncated as error:
+            saved = error.first  # for the file of another site: some entries come again, and their ids drop them
+            if not error.only_repeats:
+                app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
+                log.error("the statements have stopped: %s", app.state.gap)
 
 
 @asynccontextmanager
@@ -105,14 +109,15 @@ async def pay(account: str, amount: Annotated[int, Query(ge=-(10**9), le=10**9)]
 
 @app.get("/accounts/{account}")
 async def balance(account: str) -> int:
-    return int(await app.state.replica.read(json.dumps([account, None]).encode(), reads=[account.encode()], retry_s=30))
+    replica: epaxos.Replica = app.state.replica
+    return int(await replica.read(lambda ledger: ledger.balances.get(account, 0), reads=[account.encode()], retry_s=30))
 
 
 @app.get("/accounts/{account}/statement")
 async def statement(account: str) -> Any:
     if app.state.gap:
         raise HTTPException(503, app.state.gap)
-    query = "SELECT amount FROM entries WHERE account = ? AND NOT refused ORDER BY rowid"
+    query = "SELECT amount FROM payments WHERE account = ? ORDER BY rowid"
     return [amount for (amount,) in app.state.db.execute(query, (account,))]
 
 

@@ -12,7 +12,7 @@ import epaxos
 
 
 class Stock(epaxos.DatabaseMachine):
-    """A command is an article and an amount to add, or an article alone to read it."""
+    """A command is an article and an amount to add."""
 
     def __init__(self, path: str = ":memory:") -> None:
         self.before: dict[str, int | None] | None = None  # while a view is read: the amounts that have changed since
@@ -39,19 +39,21 @@ class Stock(epaxos.DatabaseMachine):
 
     def apply(self, command: bytes) -> bytes:
         try:
-            article, *amount = command.decode().split()
+            article, amount = command.decode().split()
         except ValueError:
             raise epaxos.Refused("a command is an article and an amount, in UTF-8") from None
-        (old,) = self.db.execute("SELECT max(amount) FROM stock WHERE article = ?", (article,)).fetchone()
-        if not amount:
-            return b"%d" % (old or 0)
-        if not re.fullmatch(r"-?[0-9]{1,9}", amount[0]):
-            raise epaxos.Refused(f"{amount[0]} is no amount")
+        if not re.fullmatch(r"-?[0-9]{1,9}", amount):
+            raise epaxos.Refused(f"{amount} is no amount")
+        old = self.amount_of(article)
         if self.before is not None:
             self.before.setdefault(article, old)
-        new = (old or 0) + int(amount[0])
+        new = (old or 0) + int(amount)
         self.db.execute("INSERT OR REPLACE INTO stock VALUES (?, ?)", (article, new))
         return b"%d" % new
+
+    def amount_of(self, article: str) -> int | None:  # for `replica.read(lambda stock: stock.amount_of(…), reads=[…])`
+        row = self.db.execute("SELECT amount FROM stock WHERE article = ?", (article,)).fetchone()
+        return None if row is None else int(row[0])
 
     def frozen_view(self) -> Iterable[bytes]:
         self.before = {}

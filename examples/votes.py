@@ -10,7 +10,7 @@ from epaxos.testing import MachineFault, check_machine, simulate
 
 
 class Votes(epaxos.VersionedMachine):
-    """`vote VOTER CHOICE`, `count CHOICE`. A second vote of a voter replaces the first."""
+    """`vote VOTER CHOICE` answers with the votes for that choice. A second vote of a voter replaces the first."""
 
     def __init__(self) -> None:
         self.choice_of: dict[str, str] = {}
@@ -20,10 +20,8 @@ class Votes(epaxos.VersionedMachine):
             match command.decode().split():
                 case ["vote", voter, choice]:
                     self.choice_of[voter] = choice
-                    return b"counted"
-                case ["count", choice]:
                     return str(list(self.choice_of.values()).count(choice)).encode()
-        raise epaxos.Refused("expected `vote VOTER CHOICE` or `count CHOICE`, in UTF-8")
+        raise epaxos.Refused("expected `vote VOTER CHOICE`, in UTF-8")
 
     def save(self) -> Iterable[bytes]:
         return [json.dumps(self.choice_of, sort_keys=True).encode()]
@@ -35,15 +33,13 @@ class Votes(epaxos.VersionedMachine):
 def commands(rng: Random) -> tuple[bytes, list[bytes], list[bytes]]:
     """Return a random command as (its bytes, the keys it reads, the keys it writes)."""
     voter, choice = rng.choice(["ann", "bob", "cid", "dee"]), rng.choice(["tea", "coffee"])
-    if rng.random() < 0.5:
-        return f"count {choice}".encode(), [choice.encode()], []
     return f"vote {voter} {choice}".encode(), [], [voter.encode(), choice.encode()]
 
 
 def corrected(rng: Random) -> tuple[bytes, list[bytes], list[bytes]]:
     """Return a command whose vote writes every choice: it may replace a vote for any of them."""
     command, reads, writes = commands(rng)
-    return command, reads, [*writes, b"tea", b"coffee"] if writes else []
+    return command, reads, [*writes, b"tea", b"coffee"]
 
 
 def only_known_choices(machine: epaxos.StateMachine) -> None:

@@ -38,7 +38,10 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
         f" site. Medians are averaged over the regions. The load is {latency.rates[0]:.0f} commands/s:"
         f" {latency.cells[0]['about']}."
     )
-    rows = [[f"a {kind}, median / p99", *_latencies(latency, f"{kind}s", "p50", "p99")] for kind in ("write", "read")]
+    rows = [
+        ["a write, p99", *_latencies(latency, "writes", "p99")],  # `result` and the chart have its median
+        ["a read, median / p99", *_latencies(latency, "reads", "p50", "p99")],
+    ]
     yield Table(["five regions, ms", *map(name_of, _SYSTEMS)], rows, 1)
 
 

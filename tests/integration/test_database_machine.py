@@ -56,4 +56,4 @@ async def test_backup_of_database_machine_loads_across_a_switch_of_versions(stoc
         await replica.backup("backup", from_memory=from_memory)
     with closing(Doubling("copy.db")) as copy:
         epaxos.load_state("backup", copy)
-        assert (copy.committed(), copy.apply(b"apples")) == (b"", b"211")
+        assert (copy.committed(), copy.amount_of("apples")) == (b"", 211)

@@ -255,7 +255,7 @@ async def test_the_example_in_the_manual_reads_a_key_to_its_end_and_follows_it_w
         for example in examples:
             await eval(compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
         await ca.append(b"new", key=b"order-7")
-        assert (names["events"], (await anext(names["entries"])).payload) == ([b"old"], b"new")
+        assert (names["events"], (await anext(ca.log(names["saved"], key=b"order-7"))).payload) == ([b"old"], b"new")
         assert ca.status()["checkpoints"]["executed"] == 0
 
 

@@ -14,12 +14,10 @@ from tests.support.cluster import running
 VALID = (
     "zoë 30",
     "set colour blü",
-    "get colour",
     "put wäsh",
     "take ann",
     "done 1",
     "vote ann tea",
-    "count tea",
     '["zoë", 30]',
 )
 """Every machine accepts some of these, and gets them all."""

@@ -64,7 +64,7 @@ def test_the_first_page_embeds_a_log():
     with ExitStack() as stack:
         processes = [stack.enter_context(started(sys.executable, "counters.py", site)) for site in ("CA", "VA", "IR")]
         lines = {each.stdout.readline().strip() for each in processes for _ in range(4)}
-    assert lines == {"b'visits'", *(f"my count: b'{count}'" for count in (1, 2, 3))}
+    assert lines >= {"b'visits' 3", *(f"my count: b'{count}'" for count in (1, 2, 3))}
 
 
 def test_the_first_page_compares_with_raft():

@@ -17,19 +17,17 @@ Made = tuple[bytes, list[bytes], list[bytes]]
 
 def ledger(rng: Random) -> Made:
     account = rng.choice((b"alice", b"bob", b"eve"))
-    return (account + b" %d" % rng.randrange(-5, 9), [], [account]) if rng.random() < 0.6 else (account, [account], [])
+    return account + b" %d" % rng.randrange(-5, 9), [], [account]
 
 
 def jobs(rng: Random) -> Made:
-    if rng.random() < 0.2:
-        return b"list", [b"jobs"], []
     command = rng.choice((b"put %d", b"put %d", b"take %d", b"done %d"))
     return command % rng.randrange(6), [], [b"jobs"]
 
 
 def settings(rng: Random) -> Made:
     key = rng.choice((b"colour", b"size", b"shape"))
-    return (b"set %b v %d" % (key, rng.randrange(9)), [], [key]) if rng.random() < 0.5 else (b"get " + key, [key], [])
+    return b"set %b v %d" % (key, rng.randrange(9)), [], [key]
 
 
 @pytest.mark.parametrize(
@@ -57,4 +55,4 @@ def test_two_jobs_of_one_name_are_two_jobs(repository: Path, monkeypatch: pytest
         machine.apply(command)
     assert [machine.apply(b"take %b" % worker) for worker in (b"alice", b"bob")] == [b"1 wash", b"2 wash"]
     machine.apply(b"done 1")
-    assert json.loads(machine.apply(b"list")) == [[], 2, {"2": ["wash", "bob"]}]
+    assert json.loads(b"".join(machine.save())) == [[], 2, {"2": ["wash", "bob"]}]
