@@ -15,7 +15,7 @@ from epaxos.machines.interface import LostTransaction, StateMachine
 
 T = TypeVar("T")
 
-MUST_RETURN: Final = (
+_MUST_RETURN: Final = (
     "the function of a read must return its result at once. A coroutine or a generator would run later, among other "
     "commands"
 )
@@ -52,5 +52,5 @@ class FunctionRead(Generic[T]):
         if type(self._value) in _LAZY:
             if isinstance(self._value, CoroutineType):
                 self._value.close()  # or Python warns that it was never awaited
-            raise TypeError(MUST_RETURN)
+            raise TypeError(_MUST_RETURN)
         return self._value

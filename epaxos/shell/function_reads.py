@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from inspect import iscoroutinefunction
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
 
 from epaxos.engine.batching.queue import no_quorum
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.functions import MUST_RETURN, FunctionRead
+from epaxos.machines.functions import FunctionRead
 from epaxos.machines.interface import PlainLog
-from epaxos.machines.opaque import NO_QUERY, QUERY_SINCE, opaque_query
+from epaxos.machines.opaque import QUERY_SINCE, function_query
 from epaxos.shell.dispatcher import Dispatcher
 from epaxos.shell.driver import Driver
 from epaxos.shell.retries import Retries, check_seconds
@@ -50,12 +50,10 @@ class FunctionReads:
         if driver.hosted is not None:
             driver.hosted.functions = self._waiting
 
-    async def make(
+    def make(
         self, function: Callable[[Any], T], reads: Iterable[bytes], stale: bool, retry_s: float | None
-    ) -> FunctionRead[T]:
-        """Return once the function has run. Its own exception is only in the result, so it causes no retry."""
-        if iscoroutinefunction(function):
-            raise TypeError(MUST_RETURN)
+    ) -> Awaitable[FunctionRead[T]]:
+        """Wait until the function has run. Its own exception is only in the result, so it causes no retry."""
         if self._obstacle:
             driver = self._dispatcher.attached
             if driver is not None and driver.missing_machine:
@@ -63,17 +61,15 @@ class FunctionReads:
             raise TypeError(self._obstacle)
         read = FunctionRead(function)
         if retry_s is None:
-            await self._attempt(read, reads, stale)
-        else:
-            check_seconds("retry_s", retry_s)
-            keys = reads if isinstance(reads, bytes | str) else tuple(reads)  # a generator would serve one attempt
-            await self._retries.read(lambda: self._attempt(read, keys, stale), retry_s)
-        return read
+            return self._attempt(read, reads, stale)
+        check_seconds("retry_s", retry_s)
+        keys = reads if isinstance(reads, bytes | str) else tuple(reads)  # a generator would serve one attempt
+        return self._retries.read(partial(self._attempt, read, keys, stale), retry_s)
 
-    async def _attempt(self, read: FunctionRead[T], reads: Iterable[bytes], stale: bool) -> bytes:
+    async def _attempt(self, read: FunctionRead[T], reads: Iterable[bytes], stale: bool) -> FunctionRead[T]:
         """Ask once. The token is this attempt's own, so a query that executes after its attempt calls nothing."""
-        query = b"%b%d" % (NO_QUERY, self._dispatcher.new_connection_id())
-        entries = opaque_query(query, reads=reads)
+        entries = function_query(self._dispatcher.new_connection_id(), reads)
+        query = entries[0].payload
         if not (self._is_version_reached or stale):
             await self._await_version()
         self._waiting[query] = read
@@ -85,7 +81,7 @@ class FunctionReads:
         finally:
             self._waiting.pop(query, None)
         assert read.has_run, "the query was answered without its function"
-        return b""
+        return read
 
     async def _await_version(self) -> None:
         """Return once no peer can take a logged token for a command. A new cluster reaches that version by itself."""
