@@ -1,0 +1,32 @@
+"""The consumers that keep only a text find a reader with a planted bug."""
+
+import re
+
+import pytest
+
+from epaxos.cli.app import run
+from epaxos.engine.apply.log_position import Kind
+from epaxos.engine.snapshot import texts
+from epaxos.testing.operations.seeds import run_seeds
+
+pytestmark = pytest.mark.slow
+
+
+def take_any_disk(self, history, origin, real=texts.TextReader.take):
+    if self._start is not None and self._start.kind is Kind.ALL_KEYS:
+        self._start = self._start._replace(scope=origin.scope)
+    return real(self, history, origin)
+
+
+def resume_too_late(self, origin, real=texts.TextReader.refusal):
+    error = real(self, origin)
+    if error.only_repeats:
+        error.first = self._start._replace(scope=origin.scope, place=self._start.place + (3 << 32)).text
+    return error
+
+
+@pytest.mark.parametrize(("method", "bug"), [("take", take_any_disk), ("refusal", resume_too_late)])
+def test_text_consumers_find_a_planted_bug(method, bug, monkeypatch):
+    monkeypatch.setattr(texts.TextReader, method, bug)
+    found = next(each for each in run_seeds(run, range(1, 31), load="embedded") if each.violation)
+    assert re.search("a position (skips|repeats)", found.violation)
