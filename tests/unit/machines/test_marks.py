@@ -1,4 +1,4 @@
-"""The rule of a `DatabaseMachine`, on sqlite3. tests/integration/test_database_matrix.py has the other drivers."""
+"""The rule of a `DatabaseMachine`, on sqlite3. `test_database_matrix.py` has the other drivers."""
 
 from contextlib import closing, contextmanager, suppress
 from itertools import cycle

@@ -39,7 +39,7 @@ from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
 from epaxos.storage.identity import DiskHistory, Incarnation, PeerRecord
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.integration.network import LinkNetwork
+from tests.support.link_network import LinkNetwork
 
 pytestmark = pytest.mark.trio
 
