@@ -46,10 +46,15 @@ def is_provisional(cursor: int) -> bool:
     return (cursor >> (_COUNT_BITS + _CHECKSUM_BITS)) & 0b11 == _MARK
 
 
+def last_durable(cursor: int) -> int:
+    """Return the last SCC that was durable when a provisional cursor was made."""
+    return max(0, (cursor >> SCC_BITS) - (cursor >> _CHECKSUM_BITS & _COUNT_MAX))
+
+
 def settled(cursor: int, log: ExecutedLog) -> int | None:
     """Return the plain cursor that a provisional cursor stands for, or None until its SCCs are durable."""
     last = cursor >> SCC_BITS
-    durable = max(0, last - (cursor >> _CHECKSUM_BITS & _COUNT_MAX))
+    durable = last_durable(cursor)
     if durable >= log.gone.sccs:
         with suppress(SpoiledRecord):  # the reader will meet that record
             found = [*islice((scc for _, sccs, _ in log.sccs(durable + 1) for scc in sccs), last - durable)]

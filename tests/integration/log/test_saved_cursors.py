@@ -5,9 +5,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from epaxos.engine.apply.applied_log import SCC_BITS, end_of
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
+from epaxos.errors import LogTruncated
 from epaxos.machines.interface import PlainLog
-from tests.support.cluster import KIB, running, small
+from tests.support.cluster import KIB, History, running, small
 
 pytestmark = pytest.mark.trio
 
@@ -92,3 +94,23 @@ async def test_a_reader_from_a_checkpoint_has_no_cursor_until_that_is_durable(au
         assert (await entries.poll(0.1), entries.position) == (None, None)
         cluster.disks["CA"].release()
         assert await entries.poll(2) is None and entries.position
+
+
+async def test_end_of_an_idle_log_can_be_read_from_after_compaction(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=0, lazy_us=1_000_000), History) as cluster:
+        ca = cluster.replicas["CA"]
+        await ca.append(b"first", key=b"k")
+        await trio.sleep(3)
+        cluster.disks["CA"].stick()
+        await cluster.replicas["VA"].dispatcher.ask_packed(PACKED_CHECKPOINT)
+        await trio.sleep(0.2)
+        early = ca.cursor
+        cluster.disks["CA"].release()
+        await trio.sleep(20)
+        with pytest.raises(LogTruncated):
+            await payloads(ca, early)
+        entries = ca.log(end_of(early >> SCC_BITS))
+        assert await entries.poll(1) is None
+        assert await payloads(ca, entries.position) == []
+        assert await payloads(ca, ca.cursor) == []
+        assert entries.position == ca.cursor
