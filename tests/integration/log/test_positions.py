@@ -94,6 +94,15 @@ async def test_position_of_a_snapshot_is_exact_at_every_replica_for_any_key(auto
 
 
 @pytest.mark.trio
+async def test_an_entry_that_no_iterator_gave_says_why_it_has_no_position(autojump_clock, cluster_text):
+    async with logs(cluster_text) as cluster:
+        await write(cluster.replicas["CA"], "a")
+        (entry,) = await read(cluster.replicas["CA"])
+    with pytest.raises(AttributeError, match="has no position"):
+        _ = entry._replace(payload=b"b").position
+
+
+@pytest.mark.trio
 @KEY_OR_ALL
 async def test_position_of_an_iterator_follows_the_given_entries_and_passes_checkpoints(
     autojump_clock, cluster_text, key
