@@ -103,6 +103,8 @@ first entry of a command.
 BARRIER_OP: Final = 0xFF
 """The operation of a Barrier, which is ordered against everything. Its payload, if any, is for the session table. A
 state machine never sees it."""
+STOP_PREFIX: Final = b"\xffstop"
+"""The start of a Stop's payload. Other Barriers carry CBOR, which never starts with these bytes."""
 
 MAX_KEY_BYTES: Final = 0xFFFF
 MAX_ENTRIES: Final = 1 << 16
@@ -165,6 +167,11 @@ def first_operation(packed: bytes) -> int:
 def is_barrier(packed: bytes, at: int = 0) -> bool:
     """True if the valid packed buffer at offset `at` is a Barrier, a command that is ordered against all others."""
     return packed[at + _FIRST_OP] == BARRIER_OP
+
+
+def is_stop(packed: bytes, at: int = 0) -> bool:
+    """True if the packed commands at that offset are a Stop, the Barrier that ends an epoch."""
+    return is_barrier(packed, at) and packed.startswith(STOP_PREFIX, at + PACKED_HEADER.size + ENTRY.size)
 
 
 def is_revocation(packed: bytes, at: int = 0) -> bool:

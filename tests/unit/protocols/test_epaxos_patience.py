@@ -1,14 +1,14 @@
-"""A starving coordinator holds up the keys of its long batch, but no other keys (R11, R13)."""
+"""A coordinator behind a queue holds up the keys of its batch, but no other keys (R11, R13)."""
 
 from __future__ import annotations
 
 import pytest
 
-from epaxos.command import Batch, whole
+from epaxos.command import STOP_PREFIX, Batch, whole
 from epaxos.ids import BatchNumber, InstanceId
 from epaxos.packing import pack_barrier, pack_commands
 from epaxos.protocols.epaxos.messages import PreAccept, StillSending
-from epaxos.protocols.interface import Heard, Receive
+from epaxos.protocols.interface import Heard, Receive, Rtt
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing.byhand import SECRET, ByHand, set_
 
@@ -18,8 +18,17 @@ PACKED = {
     "keyed": pack_commands(SECRET, [LONG]),
     "keyless": pack_commands(SECRET, [whole(LONG)]),
     "checkpoint": pack_barrier(),
+    "stop": pack_barrier(STOP_PREFIX),
     "other key": pack_commands(SECRET, [set_("other", "v")]),
 }
+
+
+def pre_accept(cluster, lane, kinds):
+    """Give B the first batches of a lane."""
+    for slot, kind in enumerate(kinds, 1):
+        batch = Batch.of(BatchNumber(lane, 1, slot), PACKED[kind], version=NEWEST_VERSION)
+        message = PreAccept(id=InstanceId(0, slot, lane), payload=batch, init_dep=(0, 0, 0))
+        cluster.turn(B, Receive(peer=lane, message=message))
 
 
 @pytest.mark.parametrize(
@@ -30,15 +39,30 @@ PACKED = {
         ("keyed", ["checkpoint", "other key"], True),
         ("keyed", ["checkpoint", "keyed"], False),
         ("keyless", ["checkpoint", "other key"], False),
+        ("keyed", ["stop"], True),
     ],
 )
 def test_batch_of_a_starving_coordinator_is_recovered_only_if_other_keys_wait(of_a, of_c, is_recovered):
     cluster = ByHand(3)
     cluster.turn(B, Heard(peer=A, is_sending=True), Receive(peer=A, message=StillSending(epoch=0, lane=A)))
-    for lane, kinds in (A, [of_a]), (C, of_c):
-        for slot, kind in enumerate(kinds, 1):
-            batch = Batch.of(BatchNumber(lane, 1, slot), PACKED[kind], version=NEWEST_VERSION)
-            message = PreAccept(id=InstanceId(0, slot, lane), payload=batch, init_dep=(0, 0, 0))
-            cluster.turn(B, Receive(peer=lane, message=message))
+    pre_accept(cluster, A, [of_a])
+    pre_accept(cluster, C, of_c)
     cluster.poke(B, lambda protocol: protocol.recovery.start([protocol.state.touch(InstanceId(0, 1, A))]))
     assert cluster.sites[B].protocol.recovery.started == is_recovered
+
+
+@pytest.mark.parametrize(("prompt", "is_recovered"), [((A, C), False), ((C,), True), ((), False)])
+def test_other_keys_wait_for_one_query_only_if_the_pings_to_a_minority_are_late(prompt, is_recovered):
+    cluster = ByHand(3)
+    for peer in A, C:
+        cluster.turn(B, Rtt(peer=peer, rtt_us=80_000))
+    for peer in {A, C}.difference(prompt):
+        cluster.turn(B, Rtt(peer=peer, rtt_us=900_000))
+    pre_accept(cluster, A, ["keyed"])
+    pre_accept(cluster, C, ["checkpoint", "other key"])
+    cluster.poke(B, lambda protocol: protocol.trigger.needed([(InstanceId(0, 1, A), 1)]))
+    protocol = cluster.sites[B].protocol
+    assert (
+        bool(protocol.trigger._due or protocol.recovery.active or protocol.recovery.congestion.postponed)
+        == is_recovered
+    )
