@@ -53,7 +53,8 @@ class ActiveExpiry(Sleeper):
 
         The machine shares the expired keys out by lane, so that not every voter proposes the same removal.
         """
-        self._me, self._n = lane, n
+        self._me = lane
+        self._n = n
 
     def follow(self, now_us: int) -> None:
         """Resume the search if it rests, and the commands that just executed have given a key an expiry time.

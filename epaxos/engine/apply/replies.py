@@ -55,7 +55,8 @@ class Replies:
 
         Expired keys count as absent. A stale read must work without a quorum, so it is not queued again as a write.
         """
-        (slice_,), batch = proposed.slices, proposed.batch
+        (slice_,) = proposed.slices
+        batch = proposed.batch
         try:
             (data,) = self._applier.read(batch, [slice_.count])
             parts: list[bytes] = []
@@ -110,7 +111,8 @@ class Replies:
         unanswered = {(each.span, each.at): each.offset for each in self._applier.unanswered}
         number = 0
         for span, ((slice_, base, count), data) in enumerate(zip(spans, replies, strict=True)):
-            first, start = 0, 0
+            first = 0
+            start = 0
             for at in range(count + 1):
                 offset = len(data) if at == count else unanswered.get((span, at))
                 if offset is None:
@@ -119,7 +121,8 @@ class Replies:
                     slice_.waiter.reply(base + first, at - first, data[start:offset])
                 if at < count:
                     self._queue.again(slice_, base + at, as_writing(_command(batch, number + at)))
-                first, start = at + 1, offset
+                first = at + 1
+                start = offset
             number += count
         for slice_ in slices:
             slice_.waiter = None
