@@ -33,7 +33,7 @@ class ActiveExpiry(Sleeper):
     """Asks the state machine for expired keys, and paces the commands that remove them."""
 
     def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:
-        """A removal has entries of `most_bytes` at most."""
+        """`most_bytes` limits the size of one command that removes keys."""
         self.wake_us = 0
         """The time at which to call `step` next, or NEVER."""
         self._me: ReplicaId | None = None
@@ -57,7 +57,7 @@ class ActiveExpiry(Sleeper):
         self._n = n
 
     def follow(self, now_us: int) -> None:
-        """Resume the search if it rests, and the commands that just executed have given a key an expiry time.
+        """Resume a stopped search for expired keys, if the commands that just executed gave a key an expiry time.
 
         While a removal is under way, `ended` resumes it. Doing so here would get round `UNDER_WAY_MAX`.
         """
@@ -65,7 +65,7 @@ class ActiveExpiry(Sleeper):
             self.wake_us = now_us + LOOK_US
 
     def step(self, now_us: int, time_ms: int) -> Submit | None:
-        """Return the next removal, if one is due at this time of the cluster. With the time 0 none is."""
+        """Return the next removal, if one is due. `time_ms` is the cluster time, or 0 while that is unknown."""
         self.wake_us = now_us + LOOK_US if self._machine.has_expires() else NEVER
         command = None
         if time_ms and self._me is not None:

@@ -50,7 +50,7 @@ _TEXT: Final = re.compile(f"{_VERSION}[0-9a-f]{{{2 * (sum(_FIELD_BYTES) + _CHECK
 
 
 class Kind(IntEnum):
-    """What a position follows."""
+    """What a position comes after: a checkpoint, an entry of the whole log, or an entry of one key."""
 
     CHECKPOINT = 1
     ALL_KEYS = 2
@@ -63,7 +63,7 @@ def tag(name: bytes) -> int:
 
 
 def chained(chain: int, name: str) -> int:
-    """Return the checksum of the names of a key's batches since a checkpoint, with one more name. It begins at 0."""
+    """Add a name to `chain`, the checksum of the names of a key's batches. At each checkpoint it restarts at 0."""
     return crc32(f"{name} ".encode(), chain)
 
 

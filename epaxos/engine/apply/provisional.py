@@ -7,7 +7,7 @@ So the lower 32 bits of such a cursor do not name a command. They hold the mark 
 durable (14 bits), and a checksum of their ids (16 bits). A reader compares the checksum with the log once those SCCs
 are durable. If it differs, the reader begins before them: it may get older entries, and misses no newer entry.
 
-In comparisons, and to an earlier release, it is a cursor after the last command of its SCC.
+A provisional cursor sorts after the last command of its SCC, and an earlier release reads it as that place.
 """
 
 from __future__ import annotations
@@ -24,14 +24,21 @@ from epaxos.execution.interface import SccIds
 from epaxos.storage.damage import SpoiledRecord
 
 _MARK: Final = 0b01
-"""No SCC has that many commands. The cursors of a fetched history have `11` there, and salvaged offsets have `10`."""
+"""The top two of a provisional cursor's lower 32 bits.
+
+No other position has `01` there. The cursor of a command has `00`, since no SCC has 2**30 commands. The cursors of a
+fetched history have `11`, and salvaged offsets have `10`.
+"""
 _CHECKSUM_BITS: Final = 16
 _COUNT_BITS: Final = 14
 _COUNT_MAX: Final = (1 << _COUNT_BITS) - 1
 
 
 def provisional(durable: int, later: Sequence[SccIds]) -> int:
-    """Return the cursor after the SCCs that follow the SCC `durable`, or after as many of them as it can count."""
+    """Return the cursor after `later`, the SCCs that follow the last durable one, whose number is `durable`.
+
+    The cursor covers at most `_COUNT_MAX` of them.
+    """
     counted = later[:_COUNT_MAX]
     if not counted:
         return end_of(durable)
@@ -56,7 +63,7 @@ def settled(cursor: int, log: ExecutedLog) -> int | None:
     last = cursor >> SCC_BITS
     durable = last_durable(cursor)
     if durable >= log.gone.sccs:
-        with suppress(SpoiledRecord):  # the reader will meet that record
+        with suppress(SpoiledRecord):  # the reader reports the damage when it gets to that record
             found = [*islice((scc for _, sccs, _ in log.sccs(durable + 1) for scc in sccs), last - durable)]
             if len(found) < last - durable:
                 return None

@@ -79,8 +79,9 @@ class Replies:
         counts: list[int] = []
         for _, of_slice in spans:
             counts += of_slice
-        # A read that would overtake one of an expired key is withheld, which takes a separate reply for each command.
-        # That is slower, and needless if each read has one key: all reads of that key find it expired, or none.
+        # A read that finds an expired key is queued again, and later reads of that key must wait with it. Holding those
+        # back needs a separate reply for each command, which is slower. It is needless if each read has only one key,
+        # since then all reads of a key find it expired, or none does.
         is_apart = self._applier.has_expires() and may_overtake(batch.data, HEADER.size)
         try:
             replies = apply(batch, [1] * sum(counts) if is_apart else counts)
@@ -101,7 +102,7 @@ class Replies:
         each = iter(replies)
         for at, slice_ in enumerate(slices):
             reply = (NO_CLIENT if slice_.waiter is None else slice_.waiter).reply
-            for first, count in zip(*spans[at]):  # noqa: B905  # a keyword would cost more than a reply
+            for first, count in zip(*spans[at]):  # noqa: B905  # passing `strict=` is slow on this hot path
                 reply(first, count, next(each))
             slice_.waiter = None
 
@@ -137,7 +138,10 @@ class Replies:
         self._deliver(slices, batch, outcomes)
 
     def _deliver(self, slices: list[CommandSlice], batch: Batch, outcomes: Sequence[Outcome | None]) -> None:
-        """Give each command its outcome. Queue those with None again, and the reads that would overtake them."""
+        """Give each command its outcome.
+
+        A read whose outcome is None has found an expired key. Queue it again, with the reads that would overtake it.
+        """
         each = enumerate(outcomes)
         requeued: dict[int, _Keys] = {}
         for slice_ in slices:

@@ -1,6 +1,6 @@
 """Reads the log after a position that is a text. `apply/log_position.py` has the format.
 
-A text is an envelope around a cursor, an offset or a checkpoint, and says which log those numbers belong to. A reader
+A text contains a cursor, an offset or a checkpoint, and also says which log those numbers belong to. A reader
 either continues exactly after it, or raises LogTruncated. Then `error.first` is a text too. It may repeat entries, and
 skips only entries that this replica cannot give.
 
@@ -49,9 +49,9 @@ class TextReader:
     def __init__(self, text: str, key: bytes | None) -> None:
         """Raises ValueError for a text that is damaged, or of another key."""
         self.position = text
-        """The text after which reading continues. It changes only once this log is known to have the first text."""
+        """The text after which reading continues. It moves only once the starting position is found in this log."""
         self._start = Position.parse(text) if text else None
-        """The fields of the first text, until this log is known to have it."""
+        """The fields of the starting position, or None once it has been found in this log."""
         start = self._start or Position(Kind.CHECKPOINT, 0)
         if start.kind is Kind.ALL_KEYS and key is not None:
             raise ValueError("this position is from a loop over all keys, so `log` must get no `key`")
@@ -98,7 +98,8 @@ class TextReader:
         if (after := self._reader.position) is None or after == before:
             return found
         if isinstance(self._reader, CursorReader):
-            with suppress(SpoiledRecord):  # an earlier checkpoint only repeats more entries at another replica
+            # If the record is damaged, keep the earlier checkpoint. At another replica, that only repeats more entries.
+            with suppress(SpoiledRecord):
                 self._checkpoint = max(self._checkpoint, history.checkpoint_at(after))
         self.position = found[-1].position if found and found[-1].offset == after else self._text_at(after, origin)
         return found
@@ -111,9 +112,9 @@ class TextReader:
         return self._error("", OTHER_LOG)
 
     def _truncated(self, error: LogTruncated, history: History, origin: Origin) -> LogTruncated:
-        """Return the error with texts for an error with numbers."""
+        """Translate the error of the inner reader, whose positions are numbers, into an error with texts."""
         if self._start is not None and self._start.cluster != origin.cluster:
-            return self.refusal(origin)  # the offset has no proof here, so the entries before it may be new too
+            return self.refusal(origin)  # its proof cannot be checked, so earlier entries may be new as well
         if isinstance(self._reader, KeyReader) or error.cause == DAMAGED:
             return self._error(self._text_at(error.first, origin), error.cause)
         # After a fetch, the cursor `error.first` skips retained entries that the consumer may or may not have had.
@@ -136,7 +137,7 @@ class TextReader:
 
 def recent_text(history: History, origin: Origin, checkpoint: int, *, has_key: bool) -> str:
     """Return a position from which a reader soon reaches the end. `checkpoint` is the last one that has executed."""
-    if has_key:  # its offsets are counted from a checkpoint
+    if has_key:  # a key's offsets are counted from a checkpoint, so the reader must begin at one
         return Position.of_offset(*origin, checkpoint << OFFSET_BITS).text
     cursor = history.durable_cursor
     return Position(Kind.ALL_KEYS, *origin, history.checkpoint_at(cursor), cursor).text

@@ -78,8 +78,8 @@ SESSIONS: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.apply.applier",
-                "one transaction stays small\n",
-                "one transaction stays small\n"
+                "The replayed log is durable\n",
+                "The replayed log is durable\n"
                 "        for session in self.sessions._sessions.values():\n"
                 "            session.executed = NumberSet()\n",
             ),
