@@ -80,7 +80,7 @@ _ROWS: Final = (
     (
         "a-probe-beside-a-hung-disk",
         "probe-answered-from-memory",
-        "the answer to a freshness probe names a slot whose PreAccept waits for the disk",
+        "the answer to a freshness read names a slot whose PreAccept waits for the disk",
         (_EPAXOS + "highest_slots", "self.state.send((peer,), answer)", "self.state.send((peer,), answer, NOTHING)"),
     ),
     (

@@ -21,7 +21,7 @@ from functools import reduce
 from typing import Final
 
 from epaxos.ids import EPOCH, BatchNumber, ReplicaId, Vector, join
-from epaxos.protocols.epaxos.echo import PROBE
+from epaxos.protocols.epaxos.echo import ECHO_REQUEST
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import NOTHING, Serve
@@ -74,10 +74,10 @@ class Freshness:
         So a freshness read is matched by its number and its *incarnation*, the run of the replica that sent it. The
         origin in its name is not compared: that is a member id, which differs from the lane after a change of members.
 
-        `echo` sends the same message as its probe, with the incarnation `PROBE`, to learn that a link has drained. It
+        `echo.py` sends the same message with the incarnation `ECHO_REQUEST`, to learn that a link has drained. It
         holds copies of lost batches back until it gets the answer.
         """
-        if message.incarnation == PROBE:
+        if message.incarnation == ECHO_REQUEST:
             self.state.echoes.on_echo(peer, message.number)
         for name in self._open:
             if (name.incarnation, name.number) == (message.incarnation, message.number):

@@ -36,7 +36,7 @@ from epaxos.engine.submission import (
 from epaxos.engine.turn import Input
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.echo import PROBE
+from epaxos.protocols.epaxos.echo import ECHO_REQUEST
 from epaxos.protocols.epaxos.messages import HighestSlots, HighestSlotsOK
 from epaxos.protocols.interface import Heard, Now, PeerDown, PeerUp, Receive, Rtt, Timer
 from epaxos.storage.interface import FreeSpace
@@ -172,13 +172,14 @@ class EventTrace:
                 assert_never(item)
 
     def _by_hand(self, source: ReplicaId, target: ReplicaId, message: Message) -> Message:
-        """Return the message as a cluster by hand sends it. A probe and its echo bear the time of the prober."""
-        if not isinstance(message, HighestSlots | HighestSlotsOK) or message.incarnation != PROBE:
+        """Return the message as a cluster by hand sends it. An echo and its request bear the requester's time."""
+        if not isinstance(message, HighestSlots | HighestSlotsOK) or message.incarnation != ECHO_REQUEST:
             return message
-        prober, turn_us = source if isinstance(message, HighestSlots) else target, message.number
-        while (prober, turn_us) not in self._shifts_us:  # each probe of a turn adds a microsecond
+        requester = source if isinstance(message, HighestSlots) else target
+        turn_us = message.number
+        while (requester, turn_us) not in self._shifts_us:  # each echo request of a turn adds a microsecond
             turn_us -= 1
-        return replace(message, number=message.number + self._shifts_us[prober, turn_us])
+        return replace(message, number=message.number + self._shifts_us[requester, turn_us])
 
     def _number(self, waiter: object) -> int:
         if id(waiter) not in self._numbers:

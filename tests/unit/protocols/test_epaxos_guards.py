@@ -91,7 +91,7 @@ def dropped_on_its_way(version):
     start_recovery(cluster, B)
     cluster.settle(among=(B, C))
     cluster.pass_on(Commit, B, A)
-    for _ in range(10):  # its probes are lost, so the batch is all that keeps A from resting
+    for _ in range(10):  # its echo requests are lost, so the batch is all that keeps A from resting
         cluster.drop()
         cluster.wait(200_000)
     assert cluster.sites[A].protocol.coordinator.proposed_again() and state_of(cluster, A).rests()

@@ -1,8 +1,8 @@
 """Postpones recoveries while links are full (R6, R11). A wrong guess costs time, never safety.
 
 A recovery's messages would wait in the same queues as the messages that they are meant to replace, and may add the
-batch to them. So the recovery waits for an *echo* from each peer behind a queue: the answer to a probe, which shows
-that all earlier messages have arrived. Most instances are decided by then.
+batch to them. So the recovery waits for an *echo* from each peer behind a queue: the answer to an echo request,
+which shows that all earlier messages have arrived. Most instances are decided by then.
 
 `peer_hints` has the table of the states of a peer that are named here.
 """
@@ -86,7 +86,7 @@ class Congestion:
         return admitted
 
     def _lacks_echo(self, peers: list[ReplicaId], since_us: int) -> bool:
-        """True if one of `peers` has not echoed since that time. Each such peer gets a probe, not only the first."""
+        """True if one of `peers` has not echoed since that time. Every such peer is sent an echo request."""
         cleared = [self.state.echoes.has_cleared(peer, since_us) for peer in peers]
         return not all(cleared)
 

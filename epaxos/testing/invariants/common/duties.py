@@ -99,8 +99,8 @@ class Duties(Invariant):
         """Those that it has proposed, and that have neither executed nor been settled."""
         self._newest = 0
         """The highest index at which any replica has decided a batch."""
-        self._probes: dict[BatchNumber, int] = {}
-        """For each open probe, that index when it began."""
+        self._reads_begun: dict[BatchNumber, int] = {}
+        """For each read that is not served yet, the value of `_newest` when it began."""
         self._is_present = True
 
     def decided(self, incarnation: Incarnation, id_: InstanceId, payload: Payload, order: Order) -> None:
@@ -122,8 +122,8 @@ class Duties(Invariant):
                 self._credit[incarnation.replica] -= 1
                 self._open[incarnation.replica].add(what.batch.name)
             case Read():
-                self._probes[what.batch.name] = self._newest
-            case Serve(order=int(order)) if order < (least := self._probes.pop(what.name, 0)):
+                self._reads_begun[what.batch.name] = self._newest
+            case Serve(order=int(order)) if order < (least := self._reads_begun.pop(what.name, 0)):
                 raise self._broken(
                     Duty.READS, f"{incarnation} serves a probe at {order}, begun after {least} was decided"
                 )

@@ -9,7 +9,7 @@ from itertools import count
 from epaxos.command import Batch
 from epaxos.ids import Ballot, InstanceId, ReplicaId
 from epaxos.limits import INTERNAL_LIMITS
-from epaxos.protocols.epaxos.echo import PROBE
+from epaxos.protocols.epaxos.echo import ECHO_REQUEST
 from epaxos.protocols.epaxos.messages import (
     SHORT_ACCEPT_SINCE,
     SHORT_RECOVERY_SINCE,
@@ -33,9 +33,9 @@ class _Link:
 
     def __init__(self) -> None:
         self.cleared = 0
-        """The moment of the newest connection, or of the last probe that was echoed."""
-        self.probes: dict[int, int] = {}
-        """The moment of each probe, by its number."""
+        """The moment of the newest connection, or of the last echo request that was answered."""
+        self.requests: dict[int, int] = {}
+        """The moment of each echo request, by its number."""
         self.carried: dict[Hashable, int] = {}
         """The moment at which each batch last left."""
         self.skipped: set[InstanceId] = set()
@@ -45,7 +45,7 @@ class _Link:
 
 
 class SingleCopy(Invariant):
-    """PreAccept, Accept and Commit carry a batch again only on a new connection, or after the echo of a later probe.
+    """PreAccept, Accept and Commit carry a batch again only on a new connection, or after the echo of a later request.
 
     That holds whatever is lost. Only the first Accept of a recovery may repeat a batch, and R6 bounds those. The
     first answer to Recover has no large batch.
@@ -65,11 +65,12 @@ class SingleCopy(Invariant):
         match what:
             case PeerUp(peer=peer) | Receive(peer=peer, message=CommitQuery(fresh=True)):
                 self._links[incarnation, peer].cleared = next(self._moments)
-            case Receive(peer=peer, message=HighestSlotsOK() as echo) if echo.incarnation == PROBE:
+            case Receive(peer=peer, message=HighestSlotsOK() as echo) if echo.incarnation == ECHO_REQUEST:
                 link = self._links[incarnation, peer]
-                link.cleared = max([link.cleared, *(at for number, at in link.probes.items() if number <= echo.number)])
-            case Send(peers=(peer,), message=HighestSlots() as probe) if probe.incarnation == PROBE:
-                self._links[incarnation, peer].probes[probe.number] = next(self._moments)
+                answered = (at for number, at in link.requests.items() if number <= echo.number)
+                link.cleared = max([link.cleared, *answered])
+            case Send(peers=(peer,), message=HighestSlots() as request) if request.incarnation == ECHO_REQUEST:
+                self._links[incarnation, peer].requests[request.number] = next(self._moments)
             case Send(peers=peers, message=PreAccept() | Accept() | Commit() as message):
                 if isinstance(protocol, EPaxos) and _applies(protocol.state, message):
                     self._carry(incarnation, protocol.state, peers, message)

@@ -15,7 +15,7 @@ from epaxos.testing.invariants.base import Invariant
 
 
 class CoveredReads(Invariant):
-    """Judges reads of clients (E5) and probes (LC2), also if the reader has executed the write by chance.
+    """Judges reads of clients (E5) and freshness reads (LC2), also if the reader has executed the write by chance.
 
     It needs no unlucky quorum. Whenever a read begins, a write is decided or a replica restarts, it looks at what each
     voter would answer. No slow quorum may lack a decided write.
@@ -47,7 +47,7 @@ class CoveredReads(Invariant):
             owed = self._owed[what.batch.name] = [
                 id_ for id_, batch in self._decided.items() if conflict(batch, what.batch)
             ]
-            self._ask(what.batch, owed, is_probe=keys_read(what.batch.data, HEADER.size) >= MAX_ENTRIES)
+            self._ask(what.batch, owed, is_freshness_read=keys_read(what.batch.data, HEADER.size) >= MAX_ENTRIES)
         elif isinstance(what, Serve) and isinstance(what.order, tuple):
             for id_ in self._owed.pop(what.name, ()):
                 if not covers(what.order, id_):
@@ -57,11 +57,11 @@ class CoveredReads(Invariant):
         """Ask with the batch of each id. It has the keys that a read of its writes would have."""
         for id_ in ids:
             if conflict(batch := self._decided[id_], batch):
-                self._ask(batch, (id_,), is_probe=False)
+                self._ask(batch, (id_,), is_freshness_read=False)
 
-    def _ask(self, batch: Batch, owed: Iterable[InstanceId], *, is_probe: bool) -> None:
+    def _ask(self, batch: Batch, owed: Iterable[InstanceId], *, is_freshness_read: bool) -> None:
         voters = self._voters.values()
-        answers = [tuple(each.state.highest) if is_probe else each.reads.answer(batch) for each in voters]
+        answers = [tuple(each.state.highest) if is_freshness_read else each.reads.answer(batch) for each in voters]
         for id_ in owed:
             lacking = [each.state for each, answer in zip(voters, answers, strict=True) if not covers(answer, id_)]
             if lacking and len(lacking) >= lacking[0].quorums.slow:

@@ -36,7 +36,7 @@ LOAD_US: Final = 2 * SECOND_US
 SLACK_US: Final = 12 * SECOND_US
 """The time that a cluster gets to recover, beyond twice the time in which its spare capacity drains the excess."""
 COPIES_MAX: Final = {100: 3, 1_000: 2, 4_000: 2}
-"""The sizes of values, and how many times its usual traffic each may cost. A probe weighs as much as a small one."""
+"""The sizes of values, and how many times its usual traffic each may cost. An echo request weighs like a small one."""
 TRIGGERS: Final = ("burst", "spike", "dip", "narrow", "freeze", "syncs")
 """More writes at all sites, or at one; slower links everywhere, or between two sites; a frozen replica; slow disks."""
 
