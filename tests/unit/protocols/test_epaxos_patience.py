@@ -51,6 +51,14 @@ def test_batch_of_a_starving_coordinator_is_recovered_only_if_other_keys_wait(of
     assert cluster.sites[B].protocol.recovery.started == is_recovered
 
 
+@pytest.mark.parametrize(("of_c", "is_holding"), [("other key", True), ("keyed", False)])
+def test_batch_that_has_not_arrived_holds_other_keys_if_the_waiting_batches_differ(of_c, is_holding):
+    cluster = ByHand(3)
+    pre_accept(cluster, A, ["keyed"])
+    pre_accept(cluster, C, ["checkpoint", of_c])
+    assert bool(cluster.sites[B].protocol.state.holding_other_keys([InstanceId(0, 2, A)])) == is_holding
+
+
 @pytest.mark.parametrize(("prompt", "is_recovered"), [((A, C), False), ((C,), True), ((), False)])
 def test_other_keys_wait_for_one_query_only_if_the_pings_to_a_minority_are_late(prompt, is_recovered):
     cluster = ByHand(3)
