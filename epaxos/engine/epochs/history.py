@@ -73,7 +73,7 @@ class Epoch(NamedTuple):
     after: int = 0
     """The number of the last SCC before the epoch."""
     retired_after: int | None = None
-    """The last SCC that a voter's protocol decided, if the voter pulled the rest.
+    """For a voter that pulled the rest of the epoch from a peer: the last SCC that its own protocol decided.
 
     Say that C was down while A and B ended the epoch. They no longer run its protocol, so C pulls the rest of the epoch
     from them, and votes in it no more.
@@ -221,8 +221,8 @@ class EpochLog:
         """Return the base of a durable checkpoint, whose state has the ids `executed`.
 
         This method reads no record below the *low watermark*, up to which the checkpoint covers all instances. Say that
-        it needed the last record of each lane, and that of a dead replica's lane were damaged. No later write would
-        ever replace that record, so no snapshot could be offered again.
+        the method needed the last record of each lane, and that this record were damaged in a dead replica's lane. No
+        later write would ever replace that record, so no snapshot could be offered again.
         """
         found = self.pulled_base(position.sccs)
         if found is not None:

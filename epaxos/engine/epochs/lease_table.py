@@ -46,8 +46,8 @@ def default_lease_us(rtt_us: int) -> int:
 def shortest_lease_us(rtt_us: int) -> int:
     """Return the shortest lease that is useful with this longest round trip, in whole milliseconds.
 
-    A leaseholder renews every quarter of a lease, and the answer must arrive within two more quarters. Under a leader
-    it takes two round trips. A shorter lease is safe, but it lapses between two renewals.
+    A leaseholder renews every quarter of a lease, and the answer must arrive within two more quarters. Under a leader,
+    that answer takes two round trips. A shorter lease is safe, but it lapses between two renewals.
     """
     return max(LEASE_MIN_US, -(-rtt_us * 4 // 1_000) * 1_000)
 
@@ -85,9 +85,9 @@ class LeaseTable(NamedTuple):
     """(name, cause) of the leaseholders that begin the epoch revoked, so that writes do not wait for a dead one
     again. The engine sets it when it proposes the Stop."""
     is_automatic: bool = False
-    """True if the Stop before this epoch changed nothing, and only let a revoked leaseholder return.
+    """True if the Stop before this epoch changed nothing, and only let a revoked leaseholder read locally again.
 
-    Each Stop delays all commands, so the next return waits until such an epoch is a minute old (LS3).
+    Each Stop delays all commands, so the next Stop of that kind waits until this epoch is a minute old (LS3).
     """
 
     @classmethod

@@ -4,8 +4,8 @@ An *epoch* is a period with one protocol and one set of voters, and a *Stop* is 
 batches are those that a learner has copied from a peer. An *SCC* is a group of commands that execute together, and SCCs
 are numbered in the order of their execution.
 
-`Engine._write` calls it in turns that execute commands, and writes the deletions with the applied record. An epoch's
-own record is deleted last, so that a restart still finds the epoch whose other records remain.
+`Engine._write` calls the `Cleaner` in turns that execute commands, and writes the deletions with the applied record. An
+epoch's own record is deleted last, so that a restart still finds the epoch whose other records remain.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class Cleaner:
     def _plan(self, gone: int) -> None:
         """Queue the key ranges that compaction up to SCC `gone` has made obsolete.
 
-        An epoch goes only once compaction has passed its Stop. Until then a restart replays its batches, and peers pull
-        them.
+        An epoch's records are deleted only once compaction has passed its Stop. Until then a restart replays its
+        batches, and peers pull them.
         """
         # The records of SCC `gone` itself stay. They hold the protocol's data for that checkpoint, without which its
         # snapshot cannot be sent.

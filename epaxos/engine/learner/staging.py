@@ -2,10 +2,11 @@
 
 Say that A has ended the epoch with a Stop, and the voter C, which lags, pulls the log from A. Once C applies ids that
 its protocol never decided, that protocol cannot go on, and C cannot vote. If A died before C has the Stop, B would need
-C's vote to decide it again. So the segments wait on the disk, and C goes on voting, until the last one is there. They
-form one series, which later incarnations continue.
+C's vote to decide it again. So the segments wait on the disk, and C goes on voting, until the segment with the Stop has
+arrived. They form one series, which later incarnations continue.
 
-`Reconfiguration` adds the segments. Once the series is complete, it retires the voter and takes them back in order.
+`Reconfiguration` adds the segments. Once the series is complete, it ends this replica's voting in the epoch, and reads
+the segments back in order.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ client. A local read here would still return the old value. So k stays *dirty* u
 here, with whatever payload (LW2).
 
 The key must stay dirty even if the batch seems to be gone. A new leader may put another batch at that index, and a
-third leader the first batch again. The voters remember the `Seen` all that time.
+third leader may put the first batch back. The voters still count the old `Seen` then.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@ later decisions can be unknown to it, and each of them waits for the length of a
 
 Say that a lease lasts 1 s, and C begins a freshness read at time 0 and is cut off after the answer. A write that C
 misses was decided after time 0, so no client hears of it before 1 s. C reads locally until 0.75 s, which leaves room
-for clocks that run 14 % fast or slow (LH2). If C counted from an answer that arrived at 0.5 s, it would return the old
-value until 1.25 s, after the write was acknowledged.
+for clocks that run 14 % fast or slow (LH2). The lease counts from the start of the read, not from its answer. If C
+counted from an answer that arrived at 0.5 s, it would return the old value until 1.25 s, after the write was
+acknowledged.
 
 The voters that answer promise nothing, and store nothing.
 """
@@ -60,10 +61,10 @@ class Lease:
         return name in self._open
 
     def renew(self, serve: Serve, executor: Executor) -> bool:
-        """Renew the lease with the answer to an open read. Return False if an id up to its point is still unknown.
+        """Renew the lease with the answer to an open read. Return False if an id that the answer covers is unknown.
 
-        Such an id may be a write whose wait is over. Its keys are not dirty here, so a local read would miss it. Older
-        reads are closed, since a late answer to one would shorten the lease again.
+        Such an id may be a write that no longer waits for this leaseholder. Its keys are not dirty here, so a local
+        read would miss it. Older reads are closed, since a late answer to one would shorten the lease again.
         """
         if not executor.reached(serve.order, _NO_KEY):
             return False
@@ -89,8 +90,8 @@ class Lease:
         """True if a new leader seems to have dropped the log entry at `dirty_index`, which stays uncommitted.
 
         That entry is the last write of leased keys that this replica has seen. Those keys are not read locally until
-        its index executes, and an idle log never gets there. The caller then gives up local reads, and returns with a
-        new epoch. A wrong guess therefore costs only latency.
+        its index executes, and an idle log never gets there. The caller then gives up local reads until the next epoch.
+        A wrong guess therefore costs only latency.
         """
         if dirty_index <= commit_index or dirty_index != self._uncommitted[0]:
             self._uncommitted = dirty_index, now_us

@@ -1,8 +1,8 @@
 """Answers reads from the state of this leaseholder.
 
-A read is local only under a valid lease, and only if all its keys are held and clean (LH3). Writes of other keys do not
-wait for this replica, and a write of a dirty key may be acknowledged already. A read of either could return a value
-that a client has seen overwritten.
+A read is local only under a valid lease, and only if this replica holds all its keys, and they are clean (LH3). A write
+of a key that is not held does not wait for this replica. A write of a key that is not clean may be acknowledged
+already. In both cases a local read could return a value that a client has seen overwritten.
 
 `Queue.submit` passes in every new slice, and queues the commands that are not answered here. Those take the ordinary
 path, so no read depends on a lease for its progress. An unlogged read that waits for its quorum is still answered here,
@@ -166,7 +166,7 @@ class LeasedReads:
     def _first_if_local(self, connection_id: int) -> _Asking | None:
         """Return the oldest reads of a connection if they may be answered now.
 
-        Stop tracking reads that never can be.
+        Stop tracking the reads that can never be answered locally.
         """
         asking = self._asking[connection_id]
         while asking:

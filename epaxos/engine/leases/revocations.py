@@ -82,9 +82,9 @@ class Revocations:
     def reached(self) -> int:
         """As `linked`, but without the voters whose disk hangs.
 
-        Such a voter accepts no link from a leaseholder that has restarted. The leaseholder need not wait for that link:
-        the voter cannot enter the epoch in which the leaseholder returns, so it neither waits for that leaseholder nor
-        accuses it.
+        Such a voter accepts no link from a leaseholder that has restarted. The leaseholder need not wait for that link
+        before it begins a new epoch to read locally again. The voter cannot enter that epoch, so it will neither wait
+        for the leaseholder nor propose to revoke it.
         """
         return self._me | self._lanes_of(self._peers.linked - self._peers.stalled)
 
@@ -129,7 +129,8 @@ class Revocations:
         """Return the voters that have just answered, and have links both ways with every voter that any voter reaches.
 
         Say that the link between A and C is broken, while both reach B. A misses C's `Seen` and revokes it, and C does
-        the same to A. Neither counts as well. If they returned, they would revoke each other again and again.
+        the same to A. Neither counts as well. If they resumed local reads, they would revoke each other again and
+        again.
         """
         links, alive = self._reports(now_us)
         mutual = -1

@@ -84,8 +84,7 @@ class WaitingWrites:
         """The waiting writes, in the order in which their decisions arrived. This is an `OrderedDict` because a plain
         dict is slow to empty from the front."""
         self._early: dict[InstanceId, dict[BatchNumber, int]] = {}
-        """The `Seen` that arrived before the decision: for each unexecuted id and batch, the leaseholders that sent
-        one."""
+        """Unexecuted id -> batch -> the leaseholders whose `Seen` for that write arrived before its decision."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -147,8 +146,8 @@ class WaitingWrites:
     def expire(self, now_us: int) -> None:
         """End the wait of the writes whose decisions arrived the length of a lease ago.
 
-        A leaseholder that has sent no `Seen` cannot return the old value by then. A lease from before the decision has
-        run out, and a renewal since then has told it of the write.
+        A leaseholder that has sent no `Seen` can no longer return the old value. If its lease is from before the
+        decision, that lease has run out. If it has renewed the lease since, the renewal has told it of the write.
         """
         while self._waiting and self._waiting[oldest := next(iter(self._waiting))].until_us <= now_us:
             self._waiting.pop(oldest).proceed()
@@ -157,7 +156,7 @@ class WaitingWrites:
         """Return the writes for the next `Unseen` (LW3), and the silent leaseholders, which the caller revokes (LS1).
 
         `Unseen` is a reminder, sent every quarter of a lease. Without it, one lost `Seen` would cost a whole lease. A
-        waiting revocation marks no leaseholder as silent: it waits only for the one that it is about to revoke anyway.
+        waiting revocation marks no leaseholder as silent, since it waits only for the leaseholder that it revokes.
         """
         quarter_us = self._lease_us // 4
         silent = 0

@@ -53,11 +53,13 @@ class Agreement:
         return [peer for peer, held in sorted(self._held.items()) if held >= number and peer != self._peers.me]
 
     def compare(self, *, is_withdrawal: bool) -> None:
-        """Store how this replica's hashes compare with those of the voters. Only a majority or a reset ends a dispute.
+        """Store how this replica's hashes compare with those of the voters.
+
+        A dispute ends only when a majority reports this replica's hash, or when an operator resets a voter's state.
 
         Say that A and B have reported different hashes, and A restarts. Until B announces again, A knows of no other
-        hash. That must not make its snapshot count as undisputed. `is_withdrawal` says that a voter's state was reset:
-        its hashes are void, so a dispute that rested on them ends.
+        hash. A's snapshot must still count as disputed. `is_withdrawal` says that a voter's state was reset: its hashes
+        are void, so a dispute that rested on them ends.
         """
         for manifest in self._snapshots.manifests:
             check = self._snapshots.check_of(manifest)
@@ -74,8 +76,8 @@ class Agreement:
 
         A voter that installs a snapshot drops its votes on the instances in it. Say that only A, one of five voters,
         has the snapshot, and C installs it. C's vote for a write in it is gone, and may have been the only one that a
-        recovery would find. Once a majority has the snapshot, such a recovery cannot undo the write: every quorum
-        includes a replica with the state, which votes on those instances no more (S58).
+        recovery would find. Once a majority has the snapshot, such a recovery cannot undo the write. Every quorum then
+        includes a replica that has the snapshot's state, and that replica no longer votes on those instances (S58).
         """
         for manifest in reversed(self._snapshots.manifests):
             if self._snapshots.check_of(manifest).is_confirmed or self._is_held(manifest):
@@ -100,9 +102,10 @@ class Agreement:
     def _is_held(self, manifest: SnapshotManifest) -> bool:
         """True if enough voters hold this snapshot or a later one (`SnapshotCopies.common`), even of a past epoch.
 
-        Only the voters of its own epoch count. Say that A, B and C were the voters, and D and E have joined since.
-        Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. A voter that
-        installs the snapshot may go on to vote there, without its votes on the instances in it (S58).
+        Only the voters of the snapshot's epoch count. Say that A, B and C were the voters, and D and E have joined
+        since. Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. If C
+        installs the snapshot, it drops its votes on the instances in it, and may still take part in such a recovery
+        (S58).
 
         A disputed snapshot needs all of those voters. A voter that was down must compute the state from the log, and so
         break the tie. If it copied the damaged state instead, that state would have a majority.
@@ -115,13 +118,13 @@ class Agreement:
         return copies >= (len(voters) if is_disputed else quorums(len(voters)).majority)
 
     def confirmed_with(self, peer: PeerId) -> SnapshotManifest | None:
-        """Return the newest snapshot that a majority holds once this voter has a copy, or else the confirmed one.
+        """Return the newest snapshot if a copy at `peer` would give it a majority, or else the confirmed snapshot.
 
-        Say that only A has snapshot 7, B is down, and C runs a release that cannot execute a call before it. C takes no
-        snapshot of its own, so a majority would never come. With C's copy there is a majority. That is safe, since C
-        drops its votes in the very write that gives it the state, and so every recovery still meets a replica with the
-        state (S58). A disputed snapshot is not handed out in this way: if it is the damaged one, the copy would give it
-        a majority.
+        Say that only A has snapshot 7, B is down, and C runs a release that cannot execute one of the commands before
+        checkpoint 7. C then takes no snapshot of its own, so snapshot 7 would never have a majority. It has one if A
+        sends C a copy. That is safe, since C drops its votes in the same disk write that gives it the state. So every
+        recovery still meets a replica with the state (S58). A disputed snapshot is not handed out in this way: if it is
+        the damaged one, the copy would give it a majority.
         """
         # Only a voter of the snapshot's own epoch adds to its majority. `lanes` has the present voters, so the snapshot
         # must be of the present epoch.

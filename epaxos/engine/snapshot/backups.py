@@ -73,7 +73,10 @@ class BeginBackup(Submit):
 
 @dataclass(frozen=True, slots=True)
 class MeasureAge:
-    """An input: a stale backup will record the age of the state, so freshness reads must run (`freshness.py`)."""
+    """An input: start the freshness reads (`freshness.py`), which measure how stale the state is.
+
+    A stale backup will record that measurement.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +141,7 @@ class Backups(Sleeper):
         item.pinned(content)
 
     def begin_from_memory(self, item: BeginMemoryBackup) -> None:
-        """Freeze the state as it is now. That needs no Barrier: every command in it has executed, and so is decided."""
+        """Freeze the present state for a backup. No Barrier is needed: all commands in that state are decided."""
         checkpoints = self._checkpoints
         applier = self._applier
         if not checkpoints.has_state:

@@ -1,4 +1,4 @@
-"""Stores what the peers have shown of this replica's snapshots: whether enough voters hold one, and with its hash.
+"""Stores, for each of this replica's snapshots, whether enough voters hold it and whether they report the same hash.
 
 Say that A has heard B's announcement of the same snapshot, and then B dies and A restarts. Without a record, A could
 not know that a majority had that state, and would offer it to no new replica, not even to the one that is to replace B.
@@ -23,7 +23,7 @@ from epaxos.storage.damage import newer
 CHECKS: Final = b"s\0\0"
 """Key of the record. It sorts before all parts. Value: CBOR [version, [checkpoint, hash, confirmed, comparison], …].
 
-The row of an untried snapshot ends with a further `true`.
+A row ends with a further `true` if `SnapshotCheck.is_untried` is set.
 """
 VERSION: Final = 1
 

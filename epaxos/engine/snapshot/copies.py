@@ -131,7 +131,8 @@ class SnapshotCopies:
         """Return the newest checkpoint whose snapshot may replace the log: a majority holds it, or a later one.
 
         A disputed snapshot needs all replicas. Say that A's state is damaged, B reports another hash, and C is down. If
-        A and B compacted their logs, C would have to fetch a snapshot. With A's, the damaged state would have a
-        majority, and the healthy B would stop as diverged. So the log stays until C has computed the state itself.
+        A and B compacted their logs, C would have to fetch a snapshot. If C fetched A's snapshot, the damaged state
+        would have a majority, and the healthy B would stop as diverged. So the log stays until C has computed the state
+        itself.
         """
         return min(self.numbers) if self.is_disputed() else sorted(self.numbers)[-self._majority]

@@ -16,9 +16,9 @@ class CursorReader:
         self.position = None if checkpoint else after
         """The cursor after which reading continues. None until the checkpoint is durable here."""
         self.is_in_log = False
-        """True once the log is known to reach the first position."""
+        """True once the log is known to reach the position at which this reader started."""
         self._awaits_disk = False
-        """True while the first position has executed, and is not durable."""
+        """True while the log has executed up to the starting position, but is not durable that far."""
 
     @property
     def cursor(self) -> int | None:
@@ -29,7 +29,8 @@ class CursorReader:
         """Return the entries in the next page, or None at the end of the log. Raises LogTruncated."""
         if self.position is None:
             start = self._cursor_of_checkpoint(history)
-            # A crash may give the checkpoint another cursor, and the present cursor to a later entry.
+            # Wait until the checkpoint is durable. After a crash it could get another cursor, and its present cursor
+            # could go to a later entry.
             after = start if start is not None and start <= history.durable_cursor else None
         else:
             start = self.position

@@ -1,7 +1,8 @@
 """The state in memory, frozen for a backup. It is the way out for a replica whose records are damaged.
 
-Say that VA is lost for good, and IR lacks a command whose record is damaged at CA. No quorum forms, no repair ends, and
-no backup can be read from CA's disk. But CA has executed the command, so its memory has every write up to there.
+Say that VA is lost for good, and IR lacks a command whose record is damaged at CA. No quorum forms, so the repair
+cannot finish, and no backup can be read from CA's disk. But CA has executed that command, so its memory has every write
+up to and including it.
 
 No checksum and no second replica has checked that memory, so only an operator may choose it. `Backups` begins the copy,
 and `backup/export.py` reads it between turns.

@@ -112,7 +112,7 @@ class Pages(NamedTuple):
         return self.marks[-1]
 
     def _last_part(self, commands: int) -> int:
-        """Return the last part of the page that holds the next command after the first `commands`.
+        """Return the last part of the page that holds command number `commands`, counted from 0.
 
         If that page is damaged, return an earlier part.
         """

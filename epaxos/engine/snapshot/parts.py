@@ -86,9 +86,9 @@ def _pieces(part: bytes) -> Iterator[tuple[bool, bytes]]:
 
 
 def checksum(index: int, part: bytes) -> int:
-    """Return the hash of a part at its position. A snapshot's is the XOR of these, so parts may arrive in any order.
+    """Return the hash of a part at its position. The checksum of a snapshot is the XOR of these hashes.
 
-    Without the position, swapped parts would pass, and two equal parts would cancel out.
+    So parts may arrive in any order. Without the position, swapped parts would pass, and equal parts would cancel out.
     """
     found = hashlib.sha256(index.to_bytes(8, "big"))
     found.update(part)

@@ -2,13 +2,13 @@
 
 A checkpoint is due when the log has grown by `limits.checkpoint_bytes` since the last checkpoint, or by the size of the
 last snapshot if that is more. So a state of 10 GB is not written again for every 32 MB of commands. Large commands get
-a longer interval, since a restart replays them faster. The key-value machine also gets a checkpoint by time: soon after
-half of its keys have gone, and `OLDEST_US` after any command that no snapshot has, so that deleted values leave the
-disk.
+a longer interval, since a restart replays them faster. The key-value machine also gets checkpoints by time, so that
+deleted values leave the disk. One is due soon after half of its keys have gone. One is also due `OLDEST_US` after any
+command that no snapshot has.
 
 All replicas see the log grow alike. If A, B and C proposed at the same size, they would cause three checkpoints at
 once. So they take turns: A is first for one checkpoint and B for the next, and the others wait for more growth. If A is
-down, B proposes a quarter of an interval later. A wrong time costs disk or latency, never safety.
+down, B proposes a quarter of an interval later. A badly timed checkpoint costs disk or latency, never safety.
 """
 
 from __future__ import annotations
@@ -144,10 +144,11 @@ class Schedule(Sleeper):
     def watch(self, now_us: int) -> None:
         """Set the time of the next checkpoint, by the commands that have executed since the last snapshot.
 
-        Say that a million keys expire. That adds little to the log, so by its growth alone the snapshot would keep them
-        on the disk for ever. Each such checkpoint halves the number to compare with, so keys that come and go cause
-        only a few. A snapshot below `checkpoint_bytes` frees too little to be worth a checkpoint, and a checkpoint that
-        is already proposed does the same work.
+        Say that a million keys expire. That adds little to the log, so no checkpoint would become due by size, and the
+        snapshot would keep those keys on the disk for ever. So a checkpoint is due soon once the state has fewer than
+        half as many keys as the snapshot. The next such checkpoint needs another halving, so keys that come and go
+        cause only a few. A snapshot below `checkpoint_bytes` frees too little to be worth a checkpoint, and a
+        checkpoint that is already proposed does the same work.
         """
         keys = self._applier.count_keys()
         if keys is None:

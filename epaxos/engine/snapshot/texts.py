@@ -1,8 +1,8 @@
 """Reads the log after a position that is a text. `apply/log_position.py` has the format.
 
 A text contains a cursor, an offset or a checkpoint, and also says which log those numbers belong to. A reader
-either continues exactly after it, or raises LogTruncated. Then `error.first` is a text too. It may repeat entries, and
-skips only entries that this replica cannot give.
+either continues exactly after it, or raises LogTruncated. Then `error.first` is a text too. Reading on from it may
+repeat entries, and skips only entries that this replica cannot give.
 
 | the position of | at another disk | in a cluster with another id, as after a restore |
 |---|---|---|
@@ -70,12 +70,12 @@ class TextReader:
 
     @property
     def cursor(self) -> int | None:
-        """The cursor up to which the log is read, or None until the first position has executed here."""
+        """The cursor up to which the log is read, or None until the starting position has executed here."""
         return None if self._is_of_other_cluster else self._reader.cursor
 
     @property
     def is_in_log(self) -> bool:
-        """True once the log is known to reach the first position."""
+        """True once the log is known to reach the starting position."""
         return self._reader.is_in_log
 
     def take(self, history: History, origin: Origin) -> list[LogEntry] | None:
@@ -98,14 +98,15 @@ class TextReader:
         if (after := self._reader.position) is None or after == before:
             return found
         if isinstance(self._reader, CursorReader):
-            # If the record is damaged, keep the earlier checkpoint. At another replica, that only repeats more entries.
+            # If the record is damaged, keep the earlier checkpoint. A consumer that moves to another replica then only
+            # gets more entries twice.
             with suppress(SpoiledRecord):
                 self._checkpoint = max(self._checkpoint, history.checkpoint_at(after))
         self.position = found[-1].position if found and found[-1].offset == after else self._text_at(after, origin)
         return found
 
     def refusal(self, origin: Origin) -> LogTruncated:
-        """Return the error for a first position that is not of this log."""
+        """Return the error for a starting position that is not of this log."""
         start = self._start
         if start is not None and start.kind is Kind.ALL_KEYS and start.cluster == origin.cluster:
             return self._error(text_of_checkpoint(origin.cluster, start.checkpoint), OTHER_ORDER)

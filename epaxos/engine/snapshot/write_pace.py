@@ -1,8 +1,8 @@
 """Paces the writing of a snapshot: faster than the log grows, and at disk speed when the replica is idle.
 
-Say that a state of 1 GB were written at once. Every command would wait for seconds, first for the turn and then for its
-sync. So `Checkpoints.write` asks for an allowance in each turn, and steps are small under load. But the log cannot be
-compacted before the snapshot is complete, so the steps grow with the rate of writes.
+Say that a state of 1 GB were written at once. Every command would wait for seconds, first for the turn that writes the
+state, and then for the sync. So `Checkpoints.write` asks for an allowance in each turn, and steps are small under load.
+But the log cannot be compacted before the snapshot is complete, so the steps grow with the rate of writes.
 """
 
 from __future__ import annotations
