@@ -1,8 +1,8 @@
 """A session for callers that keep track of their own attempts: `retry_s`, objects, SQLite, and their workers.
 
-Such a caller gives each number to one command, closes every number, and never resumes. So it needs none of the rules
-of `session.py`. The attempts at one command may differ in their timestamp and their random seed, so their stamps have
-no fingerprint.
+Such a caller gives each number to one command, marks every number as done, and never resumes a session. So it needs
+none of the rules of `session.py`. The attempts at one command may differ in their timestamp and their random seed, so
+their stamps have no fingerprint.
 """
 
 from __future__ import annotations

@@ -30,13 +30,13 @@ class ReleasedPrograms:
     def may_be_resending(self) -> bool:
         """True while the program may be sending the commands of an earlier run again, in their old order.
 
-        That ends when it names a number of that run, or when one of its commands turns out to be a new one.
+        That ends when the program passes a `number` of that run, or when one of its commands turns out to be a new one.
         """
         return not self._window.skipped
 
     @property
     def copy_of(self) -> CopyOf:
-        """Which executed command with the same number a call without `number` counts as a retry of."""
+        """The rule that says if a call without `number` is a retry, when a command with its number has executed."""
         return CopyOf.SAME if self.may_be_resending else CopyOf.NONE
 
     def on_last_read(self) -> None:
@@ -48,19 +48,22 @@ class ReleasedPrograms:
         self._rejected[number] = command_hash
 
     def forget(self, number: int) -> None:
-        """Give this number to no repetition, since the program has named it or has given it up."""
+        """Stop reserving this number for a repeated call: the program has passed it as `number`, or given it up."""
         self._rejected.pop(number, None)
 
     def forget_all(self) -> None:
-        """Give every repetition a new number."""
+        """Forget all rejected calls, so that a repetition of any of them gets a new number."""
         self._rejected.clear()
 
     def rejected_number(self, command: Command, hash_of: Callable[[Command], bytes]) -> int:
-        """Take the number under which this command was rejected, or return 0 if the call needs a new number.
+        """If the same command was rejected before, return its old number for reuse. Return 0 if it needs a new one.
 
-        Say that command 5 is rejected, and the program repeats it as 6. All later commands shift by one, and after a
-        resume none would be known as a retry. So the repetition gets 5 again, unless the program has read `last`
-        meanwhile. It may then resume after 5, or retry as 5, and the reuse of 5 would double or lose a command.
+        Say that a command is rejected as number 5, and the program repeats it as number 6. Each later command then has
+        a number that is one too high. After a resume, the program sends those commands again without that shift, so
+        none is recognised as a retry. Therefore the repetition gets number 5 again.
+
+        The exception is a program that has read `Session.last` since the call. It may resume after number 5, or retry
+        with `number=5`. Reusing 5 could then apply a command twice, or lose one.
         """
         if not self._rejected:
             return 0
@@ -72,7 +75,7 @@ class ReleasedPrograms:
         return number
 
     def refuses(self, number: int) -> bool:
-        """True if `take` must refuse this number, for which the window has no room unless older ones are released.
+        """The window is full. Return True if `take` must refuse this number, instead of releasing older numbers.
 
         A program may take numbers until it gets `busy`, and only then propose them. If it asks again without having
         proposed any, it has abandoned them.

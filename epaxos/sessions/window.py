@@ -1,4 +1,4 @@
-"""The numbers of a program's session, and what has become of the calls with each. Pure.
+"""Tracks the command numbers of a program's session, and the state of the calls under each number. Pure.
 
 Unlike the callers of `stamps.Numbers`, a program may abandon a number, or name one that it has not taken.
 """
@@ -36,7 +36,7 @@ class Window:
         self.named = 0
         """The highest number that a call has passed as `number`."""
         self.skipped = 0
-        """The highest number that is known to be used without `Session.take`. That method goes on above it."""
+        """The highest number known to be in use that did not come from `Session.take`. `take` continues above it."""
         self.uses: defaultdict[int, Use] = defaultdict(Use)
 
     @property
@@ -51,7 +51,8 @@ class Window:
     def use(self, number: int) -> Use:
         """Return the calls with a number.
 
-        Those up to the low watermark are forgotten, so they count as one unknown command that may have taken effect.
+        Calls with a number up to the low watermark are forgotten. Such a number counts as used by one unknown command
+        that may have taken effect.
         """
         return self.uses[number] if number > self.low_watermark else Use(copies=1, varies=True)
 

@@ -1,9 +1,9 @@
 """Answers new connections to the client port while a long read occupies the replica's own thread.
 
 To a client, a replica in a long read is as silent as a frozen one. Say that a report of 7 s runs at CA, and its client
-gives up and asks VA. Two of three replicas would stand still, and with them every write. So the client opens a second
-connection, on which another thread tells it for how long the read has run. The client then keeps waiting for the read
-(`Route._abandon`).
+gives up and runs it again at VA. Two of three replicas would then be blocked, so no write could complete. So the client
+opens a second connection, on which another thread tells it for how long the read has run. The client then keeps waiting
+for the read (`Route._abandon`).
 
 A read that holds the interpreter's lock stops the other thread too. The client then tries one more replica, but never a
 third.

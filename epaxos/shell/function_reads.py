@@ -31,14 +31,14 @@ _TOO_NEW: Final = (
 
 
 class FunctionReads:
-    """Makes those reads for one handle, across the incarnations of its replica."""
+    """Runs the function reads of one replica handle, across the incarnations of its replica."""
 
     def __init__(self, dispatcher: Dispatcher, retries: Retries) -> None:
         self._dispatcher = dispatcher
         self._retries = retries
         hosted = dispatcher.driver.hosted
         self._waiting = {} if hosted is None else hosted.functions
-        """The read of each query that is under way."""
+        """The reads that are under way, each under the payload of its query."""
         self._obstacle = ""
         """Why this replica's machine cannot be read with a function, or an empty text."""
         if hosted is None or not hosted.is_own:
@@ -46,14 +46,14 @@ class FunctionReads:
         self._is_version_reached = False
 
     def attach(self, driver: Driver) -> None:
-        """Give the table to a new incarnation, which gets the reads that the last incarnation has not proposed."""
+        """Share the waiting reads with a new incarnation, which takes over those that were not yet proposed."""
         if driver.hosted is not None:
             driver.hosted.functions = self._waiting
 
     def make(
         self, function: Callable[[Any], T], reads: Iterable[bytes], stale: bool, retry_s: float | None
     ) -> Awaitable[FunctionRead[T]]:
-        """Wait until the function has run. Its own exception is only in the result, so it causes no retry."""
+        """Wait until the function has run. An exception from it is stored in the result, and causes no retry."""
         if self._obstacle:
             driver = self._dispatcher.attached
             if driver is not None and driver.missing_machine:
@@ -67,7 +67,11 @@ class FunctionReads:
         return self._retries.read(partial(self._attempt, read, keys, stale), retry_s)
 
     async def _attempt(self, read: FunctionRead[T], reads: Iterable[bytes], stale: bool) -> FunctionRead[T]:
-        """Ask once. The token is this attempt's own, so a query that executes after its attempt calls nothing."""
+        """Submit the query once.
+
+        The query holds a token that stands for the function. Each attempt has a new token, so a query that executes
+        after its attempt has ended calls no function.
+        """
         entries = function_query(self._dispatcher.new_connection_id(), reads)
         query = entries[0].payload
         if not (self._is_version_reached or stale):
@@ -84,7 +88,10 @@ class FunctionReads:
         return read
 
     async def _await_version(self) -> None:
-        """Return once no peer can take a logged token for a command. A new cluster reaches that version by itself."""
+        """Wait for cluster version `QUERY_SINCE`. A new cluster reaches that version by itself.
+
+        Below it, a peer could mistake a query's token in the log for a command.
+        """
         dispatcher = self._dispatcher
         with trio.move_on_after(dispatcher.timeout_s):
             while dispatcher.cluster_version < QUERY_SINCE:

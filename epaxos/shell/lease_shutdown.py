@@ -1,7 +1,7 @@
 """Gives up the read leases of a replica before a clean shutdown, so that no write waits for it afterwards.
 
 `cli/replica.py` and `embedding/opening.py` call `give_up_leases` while the driver still runs. A replica that is killed
-or cancelled cannot do that, and its peers revoke it as they do after a crash.
+or cancelled cannot do that, so its peers revoke its leases as they do after a crash.
 """
 
 from __future__ import annotations

@@ -1,18 +1,19 @@
-"""Finds the end of the log: a cursor of this replica above every entry that was acknowledged anywhere before a moment.
+"""Finds the end of the log: a local cursor above every entry that any replica had acknowledged when the search began.
 
-`log(follow=False)` stops there, and a position that the log has not reached by then is not of this log. The search adds
-nothing to the log. It waits for one of two reads, begun after that moment, and then takes the cursor above everything
-that has executed here.
+`log(follow=False)` stops there, and a position beyond that end belongs to another log. The search adds nothing to the
+log. It starts a read of one of two kinds, waits for that read, and then takes the cursor above everything that has
+executed here.
 
 - **A linearizable read of the key**, which the machine does not see. Its reply comes only once every acknowledged write
-  of the key has executed here: otherwise a `read` would be stale too. That holds by a quorum's dependencies under
-  EPaxos, by the read index under a leader, and by the lease with local reads, whose demands on clocks it shares. Writes
-  of other keys do not hold it up.
-- **A freshness read**, for all keys, and wherever the read of a key is not answered. Every protocol must answer it with
-  a point that covers each write that any replica had decided (duty 6 of `protocols/interface.py`). A write is decided
-  before it is acknowledged, and before any consumer gets it. The freshness read always asks a quorum, also with local
-  reads. It does not count after a Stop, since the next epoch may have acknowledged more. A read replica has its source
-  make the freshness read, and counts only an answer with all that the source had executed at its end
+  of the key has executed here: otherwise a `read` would be stale too. Under EPaxos, a quorum's dependencies ensure
+  that. Under a leader, the read index does. With local reads the lease does, and the search then makes the same demands
+  on clocks as the lease. Writes of other keys do not delay the read.
+- **A freshness read**, which is used for all keys, and as a fallback if the read of one key is not answered. Every
+  protocol must answer it with a *point*: a place in the execution order that is after each write that any replica had
+  decided (duty 6 of `protocols/interface.py`). A write is decided before it is acknowledged, and before any consumer
+  gets it. The freshness read always asks a quorum, also with local reads. Its answer is ignored after a Stop, which
+  ends the epoch, since the next epoch may have acknowledged more writes. A read replica asks its source to make the
+  freshness read. It accepts only an answer that includes everything that the source had executed when that read ended
   (`engine/learner/serve.py`).
 
 So a replica that is cut off, or a deposed leader, finds no end. One that lags finds it only once it has caught up.

@@ -1,9 +1,9 @@
-"""A start without the machine: `open_replica` runs a plain log where the directory or a voter has a state machine.
+"""Handles an `open_replica` without a state machine, where the data directory or a voter has one.
 
-The cause is a forgotten argument, or a program that only follows the log. Such a replica votes, takes commands and
-gives entries to consumers. But it writes no snapshot, since an empty snapshot would replace both the machine's state
-and the log that built it. It answers no `read` either. So the machine finds its whole state at its next start, with all
-commands since.
+The cause is a forgotten argument, or a program that only follows the log. Such a replica runs a plain log: it votes,
+takes commands and gives entries to consumers. But it writes no snapshot, since an empty snapshot would replace both the
+machine's state and the log that built it. It answers no `read` either. So the next start with the machine finds the
+whole state, and all commands that were logged meanwhile.
 
 A machine with a `machine_name` needs none of this: its directories and its peers refuse a plain log. This module is for
 the only two kinds that accept each other: a plain log, and a machine without a name.
@@ -41,10 +41,13 @@ _COMPACTED: Final = (
 async def claim(
     mounted: Mounted, machine: StateMachine | BatchMachine, name: str, *, ignore_snapshot: bool
 ) -> tuple[Mounted, StateMachine | BatchMachine]:
-    """Record `name` as the volume's machine, unless a state would be lost. Return the volume and the machine to run.
+    """Store the machine's `name` in the volume. Return the volume and the machine to run.
 
-    Release 0.7.0 and earlier stored the name of a plain log at a start without the machine. The machine gets such a
-    directory back if its state can still be computed. Otherwise this raises StorageError.
+    If a plain log is opened on a volume that holds a machine's state, the stored name stays, and the machine to run is
+    a `StandIn`. Otherwise that state would be lost.
+
+    Release 0.7.0 and earlier overwrote the stored name in that case, and so marked the directory as a plain log. The
+    machine may use such a directory again if its state can still be computed. If not, this raises StorageError.
     """
     store = mounted.store
     stored = mounted.owner.machine

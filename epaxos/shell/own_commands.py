@@ -29,11 +29,11 @@ class OwnCommands:
 
     def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
         self.undecided_s = 0
-        """The seconds in which writes of this replica were undecided, since a write was last decided within the
-        timeout."""
+        """The number of seconds in which this replica had undecided writes. The count restarts when a write is decided
+        within the timeout."""
         self.unanswered_s = 0
-        """The seconds in which commands of this replica waited for a reply, since one last got it within the
-        timeout."""
+        """The number of seconds in which commands of this replica waited for a reply. The count restarts when a command
+        gets its reply within the timeout."""
         self._engine = engine
         self._secret = secret
         self._submit = submit

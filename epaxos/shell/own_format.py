@@ -1,4 +1,4 @@
-"""Gets a state for a replica whose code was rolled back, so that its own snapshot has too new a format.
+"""Gets a state for a replica whose code was rolled back, and is now older than the format of its snapshot.
 
 That can take several incarnations. `engine/snapshot/formats.py` has the steps.
 """

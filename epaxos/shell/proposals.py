@@ -62,7 +62,8 @@ def pack_proposals(
 ) -> Iterator[tuple[bytes | Rejected, int]]:
     """Pack commands into pieces that each fit a batch, and yield each piece with its number of commands.
 
-    A command that fits no batch is yielded alone. If a command cannot be packed, its error stands for the bytes.
+    A command that fits no batch is yielded alone. If a command cannot be packed, its error is yielded instead of the
+    packed bytes.
     """
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]

@@ -25,7 +25,7 @@ from epaxos.storage.lock_file import open_to_write
 from epaxos.storage.stages import POSITION
 
 _SPARE_BYTES: Final = 16 << 20
-"""The most that the data file may grow while its records are dropped."""
+"""The most that the data file may grow while `drop_records` runs."""
 
 
 def keeps_places(written: Owner, asked: Owner, met: Collection[str]) -> bool:

@@ -5,8 +5,9 @@ several transactions, since they may not fit the memory. Only the last one has t
 recovery repeats all of it.
 
 That last transaction takes every batch that is not known to be durable. Say that a sync of the WAL fails, and the
-replica is killed. The next start still reads the batch, from pages that no later sync writes. If it committed half of
-that batch before a power cut, the table would keep that half for good.
+replica is killed. The next start can still read the batch from the page cache, but no later sync writes those pages to
+the disk. If that start committed half of the batch and the power then failed, the other half would be lost, and the
+table would keep the first half for good.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class _Log:
 def _check_lost(file: Path, data: _Log, position: Position) -> None:
     """Raise StorageError if read errors may hide both copies of a write batch.
 
-    If that were the newest batch, its loss would otherwise be taken for a torn write.
+    Without this check, the loss of the newest batch would be mistaken for a torn write.
     """
     data.find_lost()
     found = [batch.sequence for batch in write_batches(data, position.incarnation_id)]

@@ -25,7 +25,7 @@ class SpoiledRecord(StorageError):
 
     key = b""
     hidden_bytes = 0
-    """If the scan went through a view that hides a prefix of each key: the length of that prefix in `key`."""
+    """The length of the prefix of `key` that the reader does not see. It is 0 unless a view hides such a prefix."""
 
 
 class CorruptPart(SpoiledRecord):
@@ -57,8 +57,9 @@ def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple
 def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
     """Yield the key and the size of each record in a range, also if its value is damaged. Raises CorruptKey.
 
-    The write-ahead log may have replaced or deleted a damaged record of the table, and may hold newer keys just before
-    it, which the failed scan has not reached. So the damaged key and the keys before it are looked up again.
+    A scan fails at a damaged record of the table. But the write-ahead log may have replaced or deleted that record. It
+    may also hold new keys that sort just before the record, and that the failed scan has not yielded. So the damaged
+    key and the keys before it are looked up again.
     """
     while first < last:
         try:

@@ -63,8 +63,8 @@ def _without_spare_pages(findings: list[str]) -> list[str]:
     """Leave out the findings about spare pages of the free list, if all counts of these pages agree.
 
     LMDB's `mdb_freelist_save` may shorten a long record in place, and the record then keeps its pages. The `_bigdata`
-    of `lmdb.verify` expects exactly as many pages as the value needs. A flipped bit in one count still is a finding,
-    since LMDB would free pages that are in use.
+    of `lmdb.verify` expects exactly as many pages as the value needs. A flipped bit in one count makes the counts
+    disagree, and is still reported, since LMDB would then free pages that are in use.
     """
 
     def excess(pattern: re.Pattern[str]) -> list[int]:
@@ -78,7 +78,7 @@ def _without_spare_pages(findings: list[str]) -> list[str]:
 
 
 def _matters(finding: str, *, only_reads: bool) -> bool:
-    """True unless a finding of the verifier concerns only wasted space, or with `only_reads` the free list."""
+    """True if a finding of the verifier is harmful. Wasted space is not. With `only_reads`, nor is the free list."""
     return "neither reachable nor in the freeDB" not in finding and not (only_reads and "freeDB" in finding)
 
 

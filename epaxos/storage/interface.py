@@ -27,7 +27,8 @@ from epaxos.errors import StorageError
 from epaxos.storage.identity import DiskHistory, Owner, PeerRecords
 
 BatchSeq = NewType("BatchSeq", int)
-"""The number of a write batch. A protocol's `SaveSeq` is another count: one write batch holds many saves, or none."""
+"""The number of a write batch. It differs from a protocol's `SaveSeq`, since a write batch holds many saves, or
+none."""
 
 
 @quick

@@ -12,7 +12,7 @@ from epaxos.runtime import system
 
 
 class Location:
-    """Finds the directory that is at `home / given` now, or is created there. Any thread may use it."""
+    """Follows the directory that is at `home / given` now, or is created there later. Any thread may use it."""
 
     def __init__(self, home: Path, given: Path) -> None:
         self._given = given

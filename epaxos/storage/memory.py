@@ -2,9 +2,9 @@
 
 It runs the two stages of the real store (`stages.py`): a table, and a WAL that is small enough to wrap around often.
 Nothing becomes durable before the caller calls `sync`, and reads show only durable records. A power cut (`crash`) keeps
-a prefix of the waiting write batches, which the caller chooses, and leaves torn pieces of the others in the WAL. It may
-hit a commit of the table before or after that takes effect. This module draws no random number and reads no clock, so a
-seed that chooses the syncs and crashes replays exactly.
+a prefix of the waiting write batches, which the caller chooses, and leaves torn pieces of the others in the WAL. If a
+commit of the table is under way at the power cut, that commit may or may not take effect. This module draws no random
+number and reads no clock, so a seed that chooses the syncs and crashes replays exactly.
 
 The table stores no checksums. A record fails its check only after a call of `damage`.
 """
@@ -179,7 +179,9 @@ class MemoryDisk(Store):
         self._begin(lacking.newest)
 
     def _tear(self, placed: Placed, number: int) -> None:
-        """Write a part of a lost write batch to the WAL: of each copy nothing, only its start, only the rest, or all.
+        """Simulate the torn write of a lost write batch to the WAL.
+
+        Both copies of the batch get the same part written: nothing, only the checksum, all but the checksum, or all.
 
         `number` is the batch's position among the lost batches. The first lost batch is never written whole, so a whole
         one always follows a gap.

@@ -29,8 +29,8 @@ POSITION: Final = b"disk/log"
 """The key of the table's record that says how much of the WAL it has applied (`Position`). Scans do not show it."""
 
 TAKE_SHARE: Final = 0.5
-"""A commit of the table begins when this share of the WAL is in use. Too small: many commits. Too large: the WAL fills
-up during a commit."""
+"""A commit of the table begins when this share of the WAL is in use. A smaller share causes more commits. With a larger
+one, the WAL may fill up during a commit."""
 
 FEW_KEYS: Final = 100
 """Up to this many new keys are inserted into a memtable's sorted list one by one, instead of sorting it again. A
