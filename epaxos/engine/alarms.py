@@ -1,7 +1,8 @@
 """The wake times of the engine's parts that seldom have work, such as checkpoints, repairs and expiry.
 
 Such a part is a `Sleeper`, and sets its `wake_us` whenever it likes. `Alarms` keeps the earliest of those times. So a
-turn finds out by one comparison that none is due, and no part can be left out of the time at which the driver wakes.
+turn finds out by one comparison that no part is due. The driver wakes at that earliest time, so no part can be
+forgotten.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """The cluster time, as one replica estimates it. Batches carry this time, and keys expire by it.
 
 Replicas' wall clocks differ, and one of them may be a day off. Each replica learns how far every peer's wall clock is
-ahead of its own monotonic clock. The time is the monotonic clock plus the median of these offsets, its own included. So
-a single clock that is wrong, or that is set, changes the time of no batch. Say that a client takes a lock for 30 s at
-A, and C's clock is a minute ahead. If C's batches carried C's own time, the next of them would expire the lock, and a
-second client would get it while the first still counts on it.
+ahead of its own monotonic clock. The cluster time is the monotonic clock plus the median of these offsets, including
+the offset of this replica's wall clock. So a single clock that is wrong, or that is set, changes the time of no batch.
+Say that a client takes a lock for 30 s at A, and C's clock is a minute ahead. If C's batches carried C's own time, the
+next of them would expire the lock, and a second client would get it while the first still counts on it.
 
 A monotonic clock stands still while its machine sleeps, and then all these offsets are wrong. This replica's wall clock
 shows that by a jump. The peers' readings are discarded then, and their next pings bring new ones.
@@ -25,10 +25,13 @@ from epaxos.protocols.interface import Now
 JUMP_US: Final = 1_000_000
 """A change of this size in this replica's own offset, between two turns, counts as a jump of its wall clock."""
 NOISE_US: Final = 2_000
-"""A wall clock that is this close to the median is used as it is, since it is steadier than the peers' readings."""
+"""This replica uses its own wall clock if that is this close to the median.
+
+Its own clock is steadier than the peers' readings.
+"""
 
 BEHIND_MAX_MS: Final = 60_000
-"""If a clock is more than this behind the time of an executed batch, it is wrong, however old that batch is."""
+"""A clock is wrong if it is more than this behind the time of an executed batch, however old that batch is."""
 DISPUTE_MS: Final = 60_000
 """Clocks that differ by more than this have not merely drifted apart: one of them is wrong."""
 
@@ -73,12 +76,12 @@ class ClusterClock:
         self._median_us = None
 
     def on_peer_clock(self, peer: PeerId, offset_us: int, age_us_max: int = 0) -> int:
-        """Take a reading of the peer's wall clock, as in `submission.Clock`. Return how far it has jumped ahead.
+        """Take a reading of the peer's wall clock (`submission.Clock`). Return how far that clock has jumped ahead.
 
         A reading that has waited on a stalled link looks like a slow clock. Say that B's clock is right, and its
-        reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So the
-        known offset changes only by the part of the difference that the reading's age cannot explain. Until a peer's
-        first reading, the known offset is this replica's own.
+        reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So a
+        reading changes the known offset only as far as its time in transit, at most `age_us_max`, cannot explain the
+        difference. Until a peer's first reading, the known offset is this replica's own.
         """
         self._heard.add(peer)
         is_first = peer not in self._received_offsets_us
@@ -92,7 +95,7 @@ class ClusterClock:
     def measured(self, peer: PeerId, rtt_us: int) -> None:
         """Record a round-trip time to the peer.
 
-        The shortest recent one estimates how long its readings take to arrive.
+        The shortest recent round trip estimates how long the peer's clock readings take to arrive.
         """
         self._rtts_us[peer].append(rtt_us)
 
@@ -129,10 +132,10 @@ class ClusterClock:
     def time_ms(self, now: Now, newest_ms: int) -> int:
         """Return the time in milliseconds since 1970, or 0 while the clocks of a majority are unknown.
 
-        `newest_ms` is the latest time of a batch that has executed. It decides between the two clocks in the middle of
-        an even number. Say that they show 12:00 and 13:00. If the last batch carried 12:00:01, the first counts: clocks
-        always differ a little, and that must not hand the time to one that is an hour ahead. If it carried 12:59, the
-        first clock is wrong, and the second counts.
+        `newest_ms` is the latest time of a batch that has executed. With an even number of clocks, it decides which of
+        the two middle clocks counts. Say that they show 12:00 and 13:00. If the last batch carried 12:00:01, the first
+        clock counts: clocks always differ a little, and being a second behind is no reason to prefer a clock that is an
+        hour ahead. If the last batch carried 12:59, the first clock is wrong, and the second counts.
         """
         middle = self._middle(now)
         if middle is None:
@@ -144,8 +147,9 @@ class ClusterClock:
     def is_disputed(self, now: Now, newest_ms: int) -> bool:
         """True if the first reading of a missing voter could move `time_ms` far ahead. No TTL may begin then.
 
-        Say that A and B start after a power cut of two hours, and A's clock resumes where it stopped. That looks the
-        same as a short cut after which B's clock is ahead. A TTL of an hour by A's clock would end when C starts.
+        Say that A and B start after a power cut of two hours, and A's clock resumes where it stopped. A and B cannot
+        tell that from a brief power cut after which B's clock is two hours ahead, so they use A's time. When C starts,
+        it confirms B's clock, and the time jumps two hours ahead. A TTL of an hour that began before would end at once.
         """
         if len(self._offsets_us) + self._votes >= self._n or (middle := self._middle(now)) is None:
             return False

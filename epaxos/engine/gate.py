@@ -43,8 +43,7 @@ class Gate:
         self._write_seq = SaveSeq(0)
         """The sequence number of the protocol's newest save."""
         self._newest_urgent = SaveSeq(0)
-        """The sequence number of the protocol's newest urgent save, which is a save that messages wait for by
-        default."""
+        """The sequence number of the protocol's newest urgent save. By default, messages wait for that save."""
         self._written = SaveSeq(0)
         """The sequence number of the protocol's newest save that was handed to the driver in a write batch."""
         self._durable = SaveSeq(0)
@@ -68,9 +67,9 @@ class Gate:
         """Switch to a new epoch's protocol, whose record keys get `prefix`. Drop the previous protocol's held effects.
 
         Sequence numbers start over. Say that the old protocol's save 900 becomes durable just after the new protocol
-        has made its save 1. If that counted, the vote that waits for save 1 would leave before it is on disk. Instance
-        ids start over too, so without the prefix the new protocol would overwrite decisions that a restart still
-        replays.
+        has made its save 1. If 900 were taken as the new protocol's durable sequence number, a vote that waits for save
+        1 would leave before that save is on disk. Instance ids start over too, so without the prefix the new protocol
+        would overwrite decisions that a restart still replays.
         """
         self._prefix = prefix
         self._write_seq = self._newest_urgent = self._written = self._durable = SaveSeq(0)
@@ -180,7 +179,7 @@ class Gate:
 
 
 class Timers:
-    """The protocol's named timers. They fire in the order of their due times, and ties in the order of being set.
+    """The protocol's named timers. They fire by due time, and at equal times in the order in which they were set.
 
     So a simulated run repeats exactly, and the names of timers need not be comparable.
     """

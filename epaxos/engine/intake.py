@@ -31,10 +31,12 @@ from epaxos.sessions.stamps import SessionId
 from epaxos.storage.interface import FreeSpace
 
 PEERS_WAIT_PERCENT: Final = 25
-"""From this backlog of the disk on, no messages of peers are read until the disk has caught up. That slows the peers,
-before clients are refused."""
+"""While the disk's backlog is at least this high, no messages of peers are read.
+
+That lets the disk catch up, and slows the peers down before clients are refused.
+"""
 CLIENTS_WAIT_PERCENT: Final = 50
-"""From this backlog of the disk on, commands of clients are rejected as busy."""
+"""While the disk's backlog is at least this high, commands of clients are rejected as busy."""
 
 
 class Intake:
@@ -96,8 +98,8 @@ class Intake:
         While the disk is full, only reads, barriers and submissions without a client are queued. A barrier may be the
         checkpoint or the change of members that frees space. A submission without a client cleans up what a client has
         left behind. While any replica is at its memory limit, only commands that need no more memory are queued, such
-        as reads and deletes: once a write is proposed, no replica can refuse it. The rule of a full disk goes first,
-        since it refuses deletes too.
+        as reads and deletes: once a write is proposed, no replica can refuse it. If both the disk and the memory are
+        full, the rule for the disk applies, since it refuses deletes too.
         """
         if self.backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self.backlog_percent} % of the backlog that it can take"
@@ -111,11 +113,13 @@ class Intake:
             self._queue.submit(self._out.now.mono_us, submit, writes=refused)
 
     def _refuse_session(self, packed: bytes) -> Rejected | None:
-        """Return why a session may not be opened, or None. At the limit an idle one is ended, so a retry succeeds.
+        """Return why a session may not be opened, or None.
 
-        A session's name has the id of the member that gave it, and a learner has no id yet. Say that two learners give
-        the same name, and both are promoted. Command 1 of one client would pass for a retry of the other's, and get its
-        result.
+        If the session table is full, an idle session is ended, so that a retry succeeds.
+
+        A session's name contains the id of the member that issued the name, and a learner has no id yet. Say that two
+        learners issue the same name, and both are promoted. Command 1 of one client would pass for a retry of the
+        other's, and get its result.
         """
         if SessionId.of_key(unpack_commands(packed)[0][0].key).origin == NO_MEMBER:
             # The name has no member id, so any other learner may have given the same name.

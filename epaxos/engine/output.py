@@ -44,5 +44,5 @@ class Output:
 
     @property
     def durable(self) -> int:
-        """The number of the last SCC, a group of batches that execute together, whose execution is on the disk."""
+        """The number of the last SCC whose execution is on the disk. An SCC is a group of batches that run together."""
         return self.gate.delivered >> SCC_BITS

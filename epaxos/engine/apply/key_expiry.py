@@ -1,8 +1,9 @@
 """Active expiry: proposes the removal of expired keys that no command has touched since they expired.
 
 Expired keys are invisible already, so this only frees memory. `Engine._submit_own` queues each removal as a logged
-command, so all replicas remove the same keys at the same point of the order. Say that B removed k by its own clock
-instead, just before a `PERSIST k` from a moment earlier executes. A would keep k for ever, and B would not.
+command, so all replicas remove the same keys at the same point of the order. Say that each replica removed keys by its
+own clock instead, and a client sends `PERSIST k` just before k expires. A executes it in time, and keeps k for ever. B
+executes it a moment later, and has removed k already.
 """
 
 from __future__ import annotations
@@ -21,12 +22,18 @@ from epaxos.protocols.interface import NEVER
 LOOK_US: Final = 1_000_000
 """The time between two searches for expired keys, while some key has an expiry time."""
 AGAIN_US: Final = 20_000
-"""The shortest time between two removals. Each holds up other commands, so many expired keys go in spaced steps."""
+"""The shortest time between two removals.
+
+Each removal holds up other commands. So if many keys have expired, they are removed in steps with pauses between.
+"""
 WAIT_US: Final = 60_000_000
 """The deadline of a removal, counted from its submission. After it, the keys may be proposed again."""
 UNDER_WAY_MAX: Final = 8
-"""The most removals without an outcome. With one, a long round trip would limit the rate of removal. Without a bound,
-they would pile up while no quorum answers."""
+"""The most removals that may wait for their outcome at once.
+
+If only one could, a long round trip would limit the rate of removal. Without a bound, removals would pile up while no
+quorum answers.
+"""
 
 
 class ActiveExpiry(Sleeper):
@@ -59,7 +66,7 @@ class ActiveExpiry(Sleeper):
     def follow(self, now_us: int) -> None:
         """Resume a stopped search for expired keys, if the commands that just executed gave a key an expiry time.
 
-        While a removal is under way, `ended` resumes it. Doing so here would get round `UNDER_WAY_MAX`.
+        While a removal is under way, only `ended` resumes the search. Resuming it here could exceed `UNDER_WAY_MAX`.
         """
         if self.wake_us == NEVER and self._removals == 0 and self._machine.has_expires():
             self.wake_us = now_us + LOOK_US
@@ -97,5 +104,8 @@ class _Removal:
         self._active_expiry.ended(self._command, 0)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """As `Waiter.fail`. A later search proposes the keys again. It pauses first, since the cause may last."""
+        """As `Waiter.fail`. A later search proposes the keys again.
+
+        The search pauses first, since the cause of the failure may last.
+        """
         self._active_expiry.ended(self._command, LOOK_US)

@@ -22,10 +22,12 @@ of these bytes, or 1 if that is 0:
 1. For each batch with an entry of the key, from the checkpoint up to and including the batch at the offset: its name,
    and a space. The name is the `id` of such an entry, without the last dot and number. An entry that a restore has
    skipped counts too, since it keeps its offset.
-2. The `id` of the entry at the offset, a space, and its payload. A cluster that is created anew gives the same ids.
+2. The `id` of the entry at the offset, a space, and its payload. The payload is included because a cluster that is
+   created anew issues the same ids again.
 
-The last entry alone would prove too little. Say that a consumer has had a and c, and a recovery guesses the order b, c.
-The entry c has its old offset, and the consumer would skip b.
+The last entry alone would prove too little. Say that a consumer has read the entries a and c, and a recovery then
+guesses that the log was b, c. The entry c is still at its old offset, so the consumer would continue after c, and never
+get b.
 
 A cursor in a text is durable, so no crash gives it to another entry. Checkpoints and offsets are agreed among the
 replicas. `snapshot/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
@@ -73,15 +75,15 @@ def proof_of(chain: int, id_: str, payload: bytes) -> int:
 
 
 class Origin(NamedTuple):
-    """The log that a reader reads, as the tags in its texts."""
+    """Identifies the log that a reader reads, by the two tags (short hashes) that its position texts contain."""
 
     cluster: int = 0
     scope: int = 0
-    """The tag of the key, or without a key that of the disk."""
+    """The tag of the key that the reader follows. If it follows all keys, the tag of the disk."""
 
 
 class Position(NamedTuple):
-    """The fields of a text."""
+    """The fields of a position text."""
 
     kind: Kind
     cluster: int

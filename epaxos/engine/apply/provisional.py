@@ -1,11 +1,12 @@
 """Provisional cursors: the end of the log, while its last SCCs are not durable.
 
-Say that x has executed as SCC 8, a consumer saves `end_of(8)`, and a crash takes the record of that order. After the
-restart a newer command y may execute as SCC 8, and x as SCC 9. The consumer would skip y.
+Say that x has executed as SCC 8, a consumer saves `end_of(8)`, and the record of that order is lost in a crash. After
+the restart a newer command y may execute as SCC 8, and x as SCC 9. The consumer would skip y.
 
 So the lower 32 bits of such a cursor do not name a command. They hold the mark `01`, the count of the SCCs that are not
 durable (14 bits), and a checksum of their ids (16 bits). A reader compares the checksum with the log once those SCCs
-are durable. If it differs, the reader begins before them: it may get older entries, and misses no newer entry.
+are durable. If the checksum differs, the reader begins before those SCCs: it may get older entries, and misses no newer
+entry.
 
 A provisional cursor sorts after the last command of its SCC, and an earlier release reads it as that place.
 """
@@ -35,9 +36,10 @@ _COUNT_MAX: Final = (1 << _COUNT_BITS) - 1
 
 
 def provisional(durable: int, later: Sequence[SccIds]) -> int:
-    """Return the cursor after `later`, the SCCs that follow the last durable one, whose number is `durable`.
+    """Return a cursor that comes after the SCCs in `later`.
 
-    The cursor covers at most `_COUNT_MAX` of them.
+    `durable` is the number of the last durable SCC. `later` has the SCCs that have executed after it. The cursor covers
+    at most `_COUNT_MAX` of them.
     """
     counted = later[:_COUNT_MAX]
     if not counted:

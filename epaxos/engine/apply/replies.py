@@ -26,13 +26,13 @@ from epaxos.sessions.table import Outcome
 class Replies:
     """Passes this replica's batches to the applier, and hands the replies to their waiters.
 
-    A read may find a key that has just expired, and then gets no reply: it is queued again as a write that removes it.
-    Say that k expires at 12:00:00, and A's clock is a little ahead of B's. If A just replied that k is gone, the
-    client's next read, at B, could show k again.
+    A read may find a key that has just expired, and then gets no reply. The read is queued again as a write that
+    removes the key. Say that k expires at 12:00:00, and A's clock is a little ahead of B's. If A just replied that k is
+    gone, the client's next read, at B, could show k again.
 
-    The client may have pipelined `GET k` and `MGET k j`. The second must not be answered while the first waits, or the
-    first would get the newer value. So later reads of the connection that share a key with it are queued again after
-    it.
+    The client may have pipelined `GET k` and `MGET k j`. The `MGET` must not be answered while the `GET` is queued
+    again, or the `GET` could return a newer value than the later `MGET`. So the connection's later reads that share a
+    key with the `GET` are queued again after it.
     """
 
     def __init__(self, queue: Queue, applier: Applier) -> None:
@@ -80,8 +80,8 @@ class Replies:
         for _, of_slice in spans:
             counts += of_slice
         # A read that finds an expired key is queued again, and later reads of that key must wait with it. Holding those
-        # back needs a separate reply for each command, which is slower. It is needless if each read has only one key,
-        # since then all reads of a key find it expired, or none does.
+        # reads back needs a separate reply for each command, which is slower. Separate replies are needless if each
+        # read has only one key, since then all reads of a key find it expired, or none does.
         is_apart = self._applier.has_expires() and may_overtake(batch.data, HEADER.size)
         try:
             replies = apply(batch, [1] * sum(counts) if is_apart else counts)
@@ -173,9 +173,9 @@ class _Keys:
 
 
 def _overtakes(batch: Batch, number: int, requeued: _Keys | None) -> bool:
-    """True if that command of the batch only reads, and one of its keys is among `requeued`.
+    """True if command `number` of the batch only reads, and one of its keys is among `requeued`.
 
-    A command that writes has taken effect. Queued again, it would do so twice.
+    A command that writes has taken effect already. If it were queued again, it would take effect twice.
     """
     if requeued is None:
         return False

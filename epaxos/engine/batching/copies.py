@@ -1,8 +1,9 @@
 """Answers the retry of a session's command from the local session table, so that no further copy is sent.
 
-Say that 4 MB wait for a narrow link, and their calls time out. Each retry would add a copy behind them, and time out in
-turn, although this replica has executed the first copy meanwhile. So a retry gets the outcome that the table has. While
-this replica's earlier copy is in flight, the retry waits in the queue, under its bounds and deadlines.
+Say that 4 MB of commands wait for a narrow link, and their calls time out. Each retry would add a copy behind them, and
+time out in turn, although this replica has executed the first copy meanwhile. So a retry gets its outcome from the
+session table, if the table has it. While this replica's earlier copy is in flight, the retry waits in the queue, where
+the usual bounds and deadlines apply.
 
 That is safe: a copy of an executed command has no effect, and the log would give it the same result. But only a logged
 command restarts the idle time of its session at all replicas, so the retry of an idle session goes through the log.

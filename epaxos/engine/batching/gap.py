@@ -1,13 +1,13 @@
-"""The gap: under load, a replica among far peers leaves time between two passes of admission.
+"""The gap: under load, a replica with far peers pauses after sending batches, so it sends fewer and larger ones.
 
-A batch costs every replica several turns and a sync, whatever its size. Suppose that five sites each close one every
-millisecond. Messages then wait for processors, and a decision for which the links need 100 ms takes 200. With a batch
-every 30 ms, a command waits 15 ms for its batch, and the decision takes little more than 100 again.
+A batch costs every replica several turns and a sync, whatever its size. Suppose that five sites each send a batch every
+millisecond. Messages then wait for CPU time, and a decision takes 200 ms although the links need only 100 ms. With a
+batch every 30 ms, a command waits 15 ms for its batch, and the decision takes little more than 100 ms again.
 
 The gap grows with two things, and neither needs a baseline that slow disks, loss or a new route could distort:
 
 - The *load*: this replica's undecided batches. That bounds the work which one site causes at the others.
-- The *lag*: how late its timers fire. That tells a busy processor from a long link.
+- The *lag*: how late its timers fire. That distinguishes a busy processor from a long link.
 
 No rule of safety depends on the gap.
 """
@@ -24,15 +24,21 @@ AGES: Final = 2
 Each further undecided batch adds this many times `batch_age_us`.
 """
 LAGS: Final = 20
-"""The gap also grows by so many times the lag. A decision waits for a processor at each of its steps."""
+"""The gap also grows by this many times the lag of the timers, since a decision waits for a CPU at each step."""
 GAP_MAX_US: Final = 125_000
-"""A longer gap saves hardly any CPU time. During a bulk load, decisions take seconds, and so would the wait."""
+"""A longer gap saves hardly any CPU time.
+
+During a bulk load, decisions take seconds. Without this limit, the gap would grow to seconds too.
+"""
 ON_TIME_US: Final = 750
 """This much of a timer's delay is not lag. Even an idle system wakes a process only at whole milliseconds."""
 LAG_TIMERS: Final = 8
-"""The lag is a running mean of about so many timers."""
+"""The lag is a running mean of the delays of about this many timers."""
 AHEAD_US: Final = 10_000
-"""After a pause, passes may run this far ahead of their gaps. A light load has chance bursts, which need not wait."""
+"""After an idle period, batches may be sent up to this much earlier than their gaps would allow.
+
+Even a light load has occasional bursts, and those need not wait.
+"""
 
 
 class Gap:
@@ -50,7 +56,7 @@ class Gap:
         self._lag_us += (lag_us - self._lag_us) // LAG_TIMERS
 
     def length_us(self, batches: int, commands: int) -> int:
-        """Return the gap with so many undecided batches and commands. A lone command has none."""
+        """Return the length of the gap for these numbers of undecided batches and commands. A lone command gets 0."""
         limits = self._limits
         excess = batches + commands // limits.internal.gap_commands - limits.batch_inflight
         if excess < 0 or not limits.batch_age_us:

@@ -1,10 +1,12 @@
 """Decides whether a slice fits in memory, when its turn for a batch has come.
 
-No replica can refuse a proposed command. One that does not fit would stop all replicas, and again at each start. The
-estimate is made as late as possible, since the commands before a slice change both the state and the free memory.
+No replica can refuse a proposed command. A command that does not fit would crash all replicas, and would crash them
+again at each restart. The estimate is made as late as possible, since the commands before a slice change both the state
+and the free memory.
 
-A slice that may need `LARGE_BYTES` is *large*. The large slices in flight may need this replica's *share* of the spare
-memory, and further ones wait. A command that needs more than the share goes alone, or is rejected.
+A slice that may need `LARGE_BYTES` is *large*. Together, the large slices in flight may need at most this replica's
+*share* of the spare memory. Further large slices wait. A command that needs more than the share is proposed while no
+other large slice is in flight, or is rejected.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ from epaxos.packing import cut_packed, keys_read, read_mask
 
 LARGE_BYTES: Final = 1 << 14
 MEASURED_BYTES: Final = 1 << 20
-"""Commands that need less always fit. So clients can pop and read in pages, however full the replica is."""
+"""Commands that need less memory than this are always taken to fit.
+
+So clients can pop and read data in small pages, however full the replica is.
+"""
 
 
 class Headroom:
@@ -43,7 +48,7 @@ class Headroom:
         self._taken_bytes = 0
         """The memory of the large slices that are in flight, or that this pass has admitted."""
         self._largest: dict[int, tuple[int, CommandSlice]] = {}
-        """For each connection: the most bytes that its unanswered writes need per command, and the slice with them."""
+        """For each connection: the unanswered write slice that needs most bytes per command, as (bytes, slice)."""
 
     def begin_pass(self) -> None:
         """Forget the slices that have been answered since the last pass over the queue."""
@@ -52,7 +57,7 @@ class Headroom:
             self._largest = {id_: each for id_, each in self._largest.items() if each[1].packed}
 
     def lack(self, packed: bytes) -> Rejected | None:
-        """Return the rejection of reads that this replica would answer at once, or None if their replies fit."""
+        """For reads that this replica answers at once: return None if their replies fit in memory, else a rejection."""
         return self._lack(self._queue.context.growth(packed), 0) if self.share_bytes else None
 
     def fitting(self, slice_: CommandSlice) -> bytes:
@@ -69,7 +74,7 @@ class Headroom:
     def admit(self, slice_: CommandSlice) -> bool | Sequence[CommandSlice]:
         """Return True if the slice may be proposed, False if it must wait, or the slices that take its place.
 
-        Those are its halves, or what is left after a rejection.
+        The replacements are the two halves of the slice, or what is left of it after some commands are rejected.
         """
         if slice_.growth and self._must_wait(slice_):
             return False
@@ -104,8 +109,10 @@ class Headroom:
         """Return what a slice may need once the earlier commands of its connection have executed.
 
         A client pipelines a `ZUNIONSTORE` and a hundred copies of its result. The copies have no source yet, so their
-        estimate is 0. Each therefore counts as much as the union. The second half of a halved slice also keeps its
-        part of the whole slice's estimate, which has allowed for the keys that the first half creates.
+        estimate is 0. Each copy is therefore assumed to need as much as the union.
+
+        If a slice was halved, its second half also keeps its part of the whole slice's estimate. That estimate took
+        account of the keys that the first half creates.
         """
         each_bytes = self._largest.get(slice_.connection_id, (0,))[0] if added_bytes else 0
         feared_bytes = max(slice_.growth, each_bytes * slice_.count)
