@@ -37,7 +37,10 @@ class ProtocolSpec(NamedTuple):
     view_class: str = "epaxos.protocols.view:View"
     has_leader: bool = False
     commit_quorum: Callable[[int], int] = lambda n: quorums(n).majority
-    """Maps a cluster size to the replicas that a commit without conflicts waits for, coordinator or leader included."""
+    """Maps a cluster size to the number of replicas that a commit without conflicts waits for.
+
+    The number includes the coordinator or leader.
+    """
     codes: Collection[int] = ()
     """The codes reserved for the protocol's messages. Codes 36 to 40 belong to `protocols/leader`, and the engine's
     codes begin at 192."""
@@ -48,8 +51,11 @@ class ProtocolSpec(NamedTuple):
     """Maps a cluster size to its share of the simulator's seeds. A protocol without any share is simulated only if it
     is asked for by name."""
     contended: str = ""
-    """For a protocol in which conflicts cost time: the name of a function that maps round-trip times to (fixed quorum,
-    latencies of hot keys)."""
+    """The name of a function that predicts latency on hot keys. Only for a protocol in which conflicts cost time.
+
+    The function takes the round-trip times between the replicas. It returns the majority that would decide hot keys
+    (the *fixed quorum*), and the latency of a hot key at each replica.
+    """
     since: int = 1
     """The cluster version of the protocol's first release. Every replica that can run the protocol knows all of its
     messages, at any cluster version."""
@@ -57,13 +63,18 @@ class ProtocolSpec(NamedTuple):
     """True if the operator may choose a commit quorum below a majority, as in Flexible Paxos. The protocol's options
     then hold that size, as `quorums.commit_options` encodes it."""
     core: str = ""
-    """For a protocol whose options name a *fixed quorum*, the majority that decides hot keys: the name of the function
-    that reads that quorum from the options, as a bitmap."""
+    """The name of a function that reads the fixed quorum from the protocol's options, and returns it as a bitmap.
+
+    The *fixed quorum* is the majority that decides hot keys. Empty for a protocol that has no such quorum.
+    """
     title: str = ""
     """The protocol's name in sentences, if that is not `name`."""
     latency: Latency | None = None
-    """The model of a commit without conflicts: a round trip to the nearest commit quorum, from the client's replica or
-    from the leader. Without a model, no tool prints a bound or plans a placement."""
+    """How tools predict the latency of a commit without conflicts.
+
+    Both models assume a round trip to the nearest commit quorum. It starts at the client's replica in one model, and at
+    the leader in the other. With None, no tool prints a latency bound or plans where to place replicas.
+    """
     invariants: Sequence[str] = ()
     """The modules or packages with the invariants that the simulator checks for this protocol alone."""
 
@@ -77,7 +88,7 @@ class ProtocolSpec(NamedTuple):
         return flexible(n, options) if self.is_flexible else Flexible(self.commit_quorum(n), quorums(n).majority)
 
     def describe(self, voters: Sequence[str], options: bytes) -> str:
-        """Return an epoch of this protocol in words."""
+        """Describe an epoch of this protocol for people: the protocol's name, the voters and any chosen quorum."""
         text = f"{self.name} with the voters {' '.join(voters)}"
         if self.is_flexible and options:
             return f"{text} and a commit quorum of {self.quorums(len(voters), options).commit}"
@@ -96,7 +107,7 @@ class ProtocolSpec(NamedTuple):
         return view
 
     def messages(self) -> dict[int, type[Message]]:
-        """Return the messages between replicas of this protocol by code, the engine's included."""
+        """Return the message types that replicas exchange under this protocol, by code. This includes the engine's."""
         from epaxos.messages import FIRST_HINT, TABLE
 
         resolve(self.protocol_class)
@@ -295,7 +306,7 @@ def title_of(name: str) -> str:
 
 
 def chosen(text: str) -> tuple[str, ...]:
-    """Return the protocols in a list with commas, or every one for "all". Raises as `spec_of`."""
+    """Parse a comma-separated list of protocol names. "all" means every protocol. Raises as `spec_of` does."""
     names = [*PROTOCOLS, *offered()] if text == "all" else text.split(",")
     return tuple(dict.fromkeys(spec_of(name.strip()).name for name in names))
 

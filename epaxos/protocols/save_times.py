@@ -11,8 +11,10 @@ HANG_US: Final = 500_000
 """A save that has run for longer than this seems to hang. It needs a test of its own: a hung save never ends, so it
 would never show in `usual_us`."""
 SAVE_MAX_US: Final = 2_000_000
-"""The longest time that one save counts for. An idle replica keeps its last measurement, which may be of a disk that
-hung."""
+"""The cap on a measured save time, where it is used to set a timeout.
+
+An idle replica keeps its last measurement, which may date from a moment when the disk hung.
+"""
 
 
 class SaveTimes:
@@ -24,7 +26,7 @@ class SaveTimes:
         self.timed = 0
         """The sequence number of the save that is being timed, or 0."""
         self.usual_us = 0
-        """The shorter of the last two measurements. One stall does not change it."""
+        """The usual duration of a save: the shorter of the last two measurements, so that one stall does not count."""
         self._began_us = 0
         self._last_us = 0
 
@@ -44,10 +46,10 @@ class SaveTimes:
     def peer_us(self, now_us: int) -> int:
         """Estimate how long a save may take at a peer whose disk is like this replica's.
 
-        Say that all disks of a cluster slow down at once, from 1 ms to a second. By the usual time alone, each replica
-        would take its peers for dead, and begin elections or recoveries that need further syncs. So the newest
-        measurement counts, and so does the running one. The result is doubled, since a save may wait for the one before
-        it.
+        Say that all disks of a cluster slow down at once, from 1 ms to a second. If each replica went by `usual_us`
+        alone, it would take its peers for dead, and begin elections or recoveries that need further syncs. So the
+        estimate also uses the newest measurement, and the time that the running save has taken so far. The longer of
+        those two is doubled, since a save may have to wait for the previous save.
         """
         newest_us = max(self._last_us, now_us - self._began_us if self.timed else 0)
         return max(self.usual_us, 2 * min(newest_us, SAVE_MAX_US))

@@ -49,7 +49,10 @@ class Action(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """A type of message, and the phase in which it finds its receiver. The simulator counts which cells it visits."""
+    """A pair of a message type and the phase that the receiver is in when the message arrives.
+
+    The simulator measures its coverage by counting which of these pairs occur.
+    """
 
     phase: str
     message: str
@@ -62,7 +65,7 @@ class Cell(NamedTuple):
 class View:
     """Shows one protocol's state as rows of text, and names the transitions whose coverage the simulator counts.
 
-    This base shows nothing, which is enough for the first seeds of a protocol with one log.
+    This base class shows nothing. That is enough to begin simulating a protocol that has a single log.
     """
 
     lanes: ClassVar[bool] = False
@@ -83,18 +86,18 @@ class View:
         return []
 
     def stored(self, log: LogView, n: int, words: Words) -> list[Row]:
-        """Return the part of the state that is on the replica's disk, under the same names."""
+        """Return rows for the part of the state that is on the replica's disk, with the same subjects as in `rows`."""
         return []
 
     @property
     def cells(self) -> frozenset[Cell]:
-        """Every cell that a hostile run can reach. Many runs together should visit them all."""
+        """Every (phase, message type) pair that can occur in a run with faults. Many runs should cover them all."""
         return frozenset()
 
     def phase(self, protocol: Protocol, message: Message) -> str:
-        """Return the phase of the replica when this message reaches it, before it acts on it."""
+        """Return the phase that the replica is in just before it handles this message."""
         return "any"
 
     def carried(self, protocol: Protocol) -> Iterator[tuple[InstanceId, Batch]]:
-        """Yield the ids whose batch this replica knows, with the batch. Empty without `lanes`."""
+        """Yield (id, batch) for every batch that this replica knows. Yields nothing if `lanes` is False."""
         return iter(())

@@ -58,8 +58,10 @@ class PyConflictIndex:
             raise ValueError(f"{n} lanes")
         self._n = n
         self._keys: dict[int, tuple[list[int], list[int]]] = {}
-        """Key hash -> the highest slot of each lane, as a pair (writes, reads). An entry's READ flag indexes the
-        pair."""
+        """Key hash -> (each lane's highest slot that writes the key, each lane's highest slot that reads it).
+
+        The READ flag of a batch entry, 0 or 1, serves as the index into that pair.
+        """
         self._all: tuple[list[int], list[int]] = ([0] * n, [0] * n)
         """Each lane's highest write slot and read slot, over all instances.
 

@@ -1,21 +1,21 @@
 """The choice of the fixed quorum: the majority whose equal acknowledgements decide a contended batch.
 
 A batch is *contended* if other sites use its keys at the same time. It is then *scheduled*: all replicas order it at
-one agreed time, and it waits for the farthest member of the fixed quorum. The other batches of an *outside replica*,
-which is not a member, need the agreement of f members, where f is the number of crashes that the cluster survives (K5).
-So a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
+one agreed time, and it waits for the farthest member of the fixed quorum. An *outside replica* is one that is not a
+member. Even its uncontended batches need the agreement of f members, where f is the number of crashes that the cluster
+survives (K5). So a fixed quorum speeds up hot keys, but a badly placed one slows down other commands.
 
 One replica chooses, so that requests do not compete: the connected voter with the lowest lane. It collects all round
-trips in a *survey*, and asks for a new epoch if another fixed quorum is better. That delays all commands, so the
-thresholds and waits below keep a small or brief gain from causing it. `protocol` calls `Chooser` at each tick.
+trips in a *survey*, and asks for a new epoch if another fixed quorum is better. A change of epoch delays all commands,
+so the thresholds and waits below prevent a change for a small or brief gain. `protocol` calls `Chooser` at each tick.
 
 Wrong measurements cost time, never safety: the fixed quorum is a majority, so every recovery hears one of its members,
 and learns what the fixed quorum may have decided.
 
 An *epoch* is a period with one configuration, and only its end changes the fixed quorum (K0). Suppose that one epoch
-had two: A and B for the batch x, and B and C for the conflicting y. A answers x first, C answers y first, and B
-crashes. B may have decided either batch without the other, and A and C cannot tell which. Both recoveries would wait
-until B returns, and so would all commands on their keys (H1).
+had two fixed quorums: A and B for the batch x, and B and C for the conflicting y. A answers x first, C answers y first,
+and B crashes. B may have decided either batch without the other, and A and C cannot tell which. Both recoveries would
+wait until B returns, and so would all commands on their keys (H1).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SURVEY_US: Final = 10_000_000
 WATCH_US: Final = 2_000_000
 """While no surveys run, batches are counted over periods of this length, to see whether contention has begun."""
 SHARE_MIN: Final = 0.01
-"""If at least this share of the batches is scheduled, a fixed quorum is worth the change of epoch that it takes."""
+"""A fixed quorum is worth a change of epoch if at least this share of all batches is scheduled (on hot keys)."""
 SCHEDULED_MIN: Final = 3
 """A period with fewer scheduled batches than this never counts as contended, whatever their share."""
 GAIN_MIN: Final = 0.1
@@ -46,11 +46,12 @@ GAIN_MIN: Final = 0.1
 VOTED_COST: Final = 1.75
 """The measured time of a contended batch without a fixed quorum, in round trips to a fast quorum."""
 FREE_US: Final = 1_000
-"""The most latency that a new fixed quorum may add to an outside replica's uncontended batches (K5)."""
+"""The most latency that a new fixed quorum may add to the uncontended batches of a non-member (K5)."""
 HARM_US: Final = 5_000
-"""The most latency that the present fixed quorum may add to an outside replica's uncontended batches.
+"""The most latency that the present fixed quorum may add to the uncontended batches of a non-member.
 
-Beyond it the fixed quorum counts as harmful. It is above `FREE_US`, so that jitter does not undo a fresh choice.
+A fixed quorum that adds more counts as harmful. This limit is above `FREE_US`, so that jitter does not undo a fresh
+choice.
 """
 BROKEN_US: Final = 30_000_000
 """The time for which a fixed quorum must be harmful or incomplete before it is replaced. Brief faults end sooner."""
@@ -122,8 +123,8 @@ class Distances:
 def contended(rtt_us: Sequence[Sequence[int]]) -> tuple[tuple[ReplicaId, ...], list[float]]:
     """Return the fixed quorum that these replicas would choose, and the time of a contended batch at each.
 
-    The planner of topologies calls this. A replica with a near majority schedules nothing, so its batch takes the fast
-    and the slow round.
+    The planner of topologies calls this. A replica that has a majority within `NEAR_US` never schedules a batch for an
+    agreed time. Its contended batch takes a round trip to a fast quorum, and then one to a majority.
     """
     sizes = quorums(len(rtt_us))
     distances = Distances(len(rtt_us), dict(enumerate(rtt_us)))
@@ -153,7 +154,10 @@ class Chooser:
         self._is_new = self._is_first and config.first is None
         """True if the cluster has never had a fixed quorum, and has never changed its epoch."""
         self._idle: tuple[int, int] | None = None
-        """For a new cluster of distant voters: (since when it is connected and idle, the batches seen until then)."""
+        """(Since when the cluster has been connected and idle, how many batches had been seen by then).
+
+        Used only in a new cluster of distant voters.
+        """
         self._began_us: int | None = None
         self._period_us = 0
         """The monotonic time at which the present period ends. Each period has one survey at most."""
@@ -253,10 +257,14 @@ class Chooser:
     def _wanted(self, rows: Mapping[ReplicaId, Vector]) -> tuple[int, int]:
         """Return the fixed quorum that a survey asks for, and for how long surveys must ask for a change.
 
-        With `hold_us` at 0 nothing is scheduled, so a fixed quorum would only constrain the outside replicas. A fixed
-        quorum that is harmful or has lost a member is replaced even without contention. If every choice would slow an
-        outside replica, the next epoch has none. A healthy fixed quorum gives way only under contention, since only
-        contended batches would gain. The wait of `BETTER_US` is part of `STEADY_US`, so it may begin that much earlier.
+        With `hold_us` at 0 no batch is scheduled, so a fixed quorum would only constrain the replicas outside it.
+
+        A fixed quorum that slows those replicas or has lost a member is replaced even without contention. If every
+        choice would slow a replica outside it, the next epoch has no fixed quorum.
+
+        A healthy fixed quorum is replaced only under contention, since only contended batches would gain. It stays for
+        at least `STEADY_US`. Surveys must ask for the change for `BETTER_US`, so they may begin to ask that long before
+        `STEADY_US` ends.
         """
         state = self.state
         if not state.hold_us:
@@ -266,7 +274,8 @@ class Chooser:
             return 0 if a == b else (b in rows and max(rows[a][b], rows[b][a])) or FAR_US
 
         distances = Distances(state.n, {a: [between(a, b) for b in range(state.n)] for a in rows})
-        # A replica is ruled out if two others report 0 for it. A single report may be the fault of its sender.
+        # A replica is ruled out if two others report a round trip of 0 for it, which means unreachable or late. A
+        # single report may be the fault of its sender.
         eligible = [b for b in sorted(rows) if sum(not row[b] for a, row in rows.items() if a != b) < 2]
         if state.fixed_quorum and not (
             set(members(state.fixed_quorum)) <= set(eligible) and distances.free([state.fixed_quorum], HARM_US)

@@ -2,13 +2,14 @@
 
 `protocol` passes the engine's freshness reads here, and `reads.py` has the reads of clients.
 
-An acknowledged write is on the disks of a majority, and each of them remembers its slot after a restart: by its record,
-or by the slot up to which the log is compacted. So the highest slots that any majority names, lane by lane, cover every
-write that was acknowledged before the freshness read began.
+An acknowledged write is on the disks of a majority, and each of them remembers its slot after a restart: either it has
+the write's record, or its log is compacted past that slot. So the highest slots that any majority names, lane by lane,
+cover every write that was acknowledged before the freshness read began.
 
 Say that A and B have decided a write as A.7, and C has heard of A.6 only. C asks, and B names A.7. Once C has executed
-that, its state is as fresh as the moment at which it asked. The age that a stale read reports rests on this, and so do
-read leases (LC2). If C went by its own slots alone, it would report the replaced value as current.
+that, its state is as fresh as the moment at which it asked. A stale read relies on this when it reports how old its
+data may be, and so do read leases (LC2). If C went by its own slots alone, it would report the replaced value as
+current.
 
 The slots may cover too much: instances that are in flight, that become a NOP, or whose coordinator has died. That only
 delays the result, and further freshness reads follow meanwhile. Nothing is saved or retransmitted: a lost message costs
@@ -29,8 +30,8 @@ from epaxos.protocols.interface import NOTHING, Serve
 OPEN_MAX: Final = 16
 """The most freshness reads that may be unanswered. A further one replaces the oldest.
 
-Without a limit, they would pile up while no majority answers. If this many followed within a round trip, each would be
-replaced before its answers came.
+Without a limit, they would pile up while no majority answers. If this many more began within one round trip, each would
+be replaced before its answers came.
 """
 
 
@@ -61,18 +62,20 @@ class Freshness:
     def on_highest_slots(self, peer: ReplicaId, message: HighestSlots) -> None:
         """Answer with the highest slots known here, decided or not, once their records are on disk.
 
-        Until then the PreAccept of a slot of this replica may not have left, so the asker could not learn that slot. It
-        would wait as long as this disk hangs, although a majority without this replica can answer.
+        Before that, this replica may not have sent the PreAccept of its own newest slot, so the asker could not learn
+        that instance. If this replica's disk hung, the asker would wait for the instance all that time, although a
+        majority without this replica could have answered.
         """
         slots = tuple(self.state.highest)
         answer = HighestSlotsOK(epoch=EPOCH, incarnation=message.incarnation, number=message.number, slots=slots)
         self.state.send((peer,), answer)
 
     def on_highest_slots_ok(self, peer: ReplicaId, message: HighestSlotsOK) -> None:
-        """Count an answer. One from before a restart is ignored, since it may lack writes that were acknowledged since.
+        """Count an answer. Ignore one to a request from before a restart, since it may lack newer writes.
 
         So a freshness read is matched by its number and its *incarnation*, the run of the replica that sent it. The
-        origin in its name is not compared: that is a member id, which differs from the lane after a change of members.
+        `origin` field of the read's name is not compared: that is a member id, which differs from the lane after a
+        change of members.
 
         `echo.py` sends the same message with the incarnation `ECHO_REQUEST`, to learn that a link has drained. It
         holds copies of lost batches back until it gets the answer.

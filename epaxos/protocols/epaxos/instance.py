@@ -80,7 +80,7 @@ class Leading:
     If it left earlier, a crash could let this replica use the slot again for another batch.
     """
     ahead_us: int = 0
-    """For a hot-key instance: how long before `process_at`, when replicas process it, its PreAccept was sent."""
+    """For a hot-key instance: the time from sending its PreAccept until `process_at`, when replicas process it."""
     after: int = NEWEST
     """The save that must be durable before the PreAccept leaves, so that a restart cannot reuse the slot.
 
@@ -90,8 +90,8 @@ class Leading:
     is_withheld: bool = False
     """True while a fast decision may not execute, since a crash of this replica could still erase it (F2).
 
-    The wait ends once the decision is durable, or once the required acceptors have agreed, whose answers would make a
-    recovery repeat the decision.
+    The wait ends once the decision is durable. It ends sooner if the *required acceptors* have agreed, since their
+    answers would make any recovery repeat the decision.
     """
     skipped: tuple[ReplicaId, ...] = ()
     """The peers that were not sent the PreAccept, to spare them a sync. They get it if the other peers answer late."""
@@ -165,7 +165,7 @@ class Recovery:
     is_extended: bool = True
     """True while the recovery waits for answers to Recover beyond a majority's.
 
-    More answers often spare it a wait for conflicting instances to be decided.
+    With more answers, the recovery often need not wait until conflicting instances are decided.
     """
     evidence_until_us: int | None = None
     """The monotonic time at which the wait for answers to Recover beyond a majority's ends.
@@ -186,8 +186,10 @@ class Recovery:
     """True if Validate was sent with Recover, which saves a round trip (K7)."""
     validated: dict[ReplicaId, ValidateOK] = field(default_factory=dict)
     against: dict[InstanceId, bool] = field(default_factory=dict)
-    """For each conflicting instance that is not ordered against the value under recovery (a *competitor*): True if it
-    proves that the value was not decided, as a decided competitor does (V2, K3, K4).
+    """Competitor -> True if it proves that the value under recovery was not decided (V2, K3, K4).
+
+    A *competitor* is a conflicting instance that is not ordered against that value. A competitor that is decided
+    without that order is such a proof.
 
     The recovery waits for the decisions of the competitors marked False. A competitor is removed once it becomes a NOP
     or is decided with a dependency on the instance under recovery (W2).
@@ -282,9 +284,11 @@ class Instance:
         the decided write into a NOP (I2).
         """
         self.kind = IMMEDIATE
-        """How the instance is decided, as its PreAccept said: IMMEDIATE (classic EPaxos), or for hot keys VOTED or
-        UNANIMOUS. `kind` and `oq`, the bitmap of the quorum that the PreAccept names, are set together with
-        `init_dep`."""
+        """How the instance is decided, as its PreAccept said: IMMEDIATE (classic EPaxos), VOTED or UNANIMOUS.
+
+        The last two are for hot keys. `oq` is the bitmap of the quorum that the PreAccept names. Both `kind` and `oq`
+        are set together with `init_dep`.
+        """
         self.oq = 0
         self.tried: Vector = ()
         """For an instance that a fixed quorum decides: the lane-wise minimum of all candidates validated here, or ().

@@ -26,7 +26,7 @@ UNANIMOUS: Final = 2
 """Scheduled, and acknowledged by the epoch's fixed quorum. If its acknowledgements are equal, no votes are needed.
 
 No other order quorum may decide so (K0). If A and B could decide x, and B and C a conflicting y, then only B would know
-which came first. After its crash, both recoveries would have to wait for it.
+which came first. If B crashed, the recoveries of both x and y would have to wait for B.
 """
 
 
@@ -39,7 +39,8 @@ class Plan(NamedTuple):
     """A bitmap: the order quorum of a scheduled instance.
 
     An immediate instance of a replica outside the fixed quorum names that quorum here, and its fast path then needs
-    members of it (K5). Otherwise its recovery and that of a unanimous instance could wait for each other.
+    members of it (K5). Otherwise the recovery of this instance and the recovery of a conflicting unanimous instance
+    could wait for each other.
     """
     process_at: int = 0
     """The time at which a scheduled instance is registered, in microseconds of cluster time."""
@@ -59,8 +60,9 @@ def members(bits: int) -> tuple[ReplicaId, ...]:
 def options_of(fixed: int) -> bytes:
     """Return the `ProtocolConfig.options` of an epoch with the fixed quorum `fixed`, which is 0 if it has none.
 
-    The options are the byte 1, and then the lane of each member. The 1 tells "no fixed quorum" from empty options.
-    Empty options mean that these voters have never chosen a fixed quorum, so their first choice need not wait.
+    The options are the byte 1, and then the lane of each member. The leading 1 distinguishes "no fixed quorum" from
+    empty options. Empty options mean that these voters have never chosen a fixed quorum, so their first choice need not
+    wait.
     """
     return bytes((1, *members(fixed)))
 

@@ -6,11 +6,11 @@ once if all required acceptors have agreed (F2). That saves a write one sync.
 
 Among A, B and C, the required acceptors of A's command x are A and B. Say that B agrees, A replies to its client, and
 loses the record of the decision in a power cut. A recovery now hears from A that it knows no decision, and that proves
-nothing. It may drop x only if it also hears a required acceptor that has not agreed (F3). Had C agreed and not B, A
-would have synced the decision before it replied, and would still know it.
+nothing. The recovery may drop x only if it also hears from a required acceptor that has not agreed (F3). Had C agreed
+and not B, A would have synced the decision before it replied, and would still know it.
 
-`coordinator` and `recovery/verdict` call these functions. Any set is safe, as long as all replicas use the same. The
-sets here are the smallest with which recoveries end. docs/decisions/consensus.md has the counterexamples.
+`coordinator` and `recovery/verdict` call these functions. Any set is safe, as long as all replicas use the same set.
+The sets here are the smallest with which recoveries end. docs/decisions/consensus.md has the counterexamples.
 """
 
 from __future__ import annotations
@@ -36,13 +36,15 @@ the recoverer has.
 def required_acceptors(n: int, lane: ReplicaId, oq: int) -> tuple[ReplicaId, ...]:
     """Return the required acceptors of an instance that the replica `lane` proposes on the fast path (F1).
 
-    Among three replicas they are the coordinator and the next one, so that of any two coordinators one is a required
-    acceptor of the other. Say that C's agreement were enough for both A's x and B's conflicting y. If A and B lose
-    their decisions and C stays down, only C knows which came first, and both recoveries must wait for it (S63).
+    Among three replicas they are the coordinator and the replica of the next lane. So of any two coordinators, one is a
+    required acceptor for the other's instances. Say that C's agreement were enough for both A's x and B's conflicting
+    y. If A and B lose their decisions and C stays down, only C knows which came first, and both recoveries must wait
+    for it (S63).
 
-    Larger clusters have such runs with two dead replicas (S65), so there all replicas are required. All are also
-    required if `oq` is not 0. The coordinator is then outside the *fixed quorum*, the majority that decides batches on
-    hot keys by itself, and one dead replica of that quorum could be the only one to know the order (S64).
+    In a larger cluster, two dead replicas can block recoveries in the same way (S65), so there all replicas are
+    required. All are also required if `oq` is not 0. The coordinator is then outside the *fixed quorum*, the majority
+    that decides batches on hot keys by itself, and one dead replica of that quorum could be the only one to know the
+    order (S64).
     """
     return (lane, (lane + 1) % n) if n == 3 and not oq else tuple(range(n))
 
@@ -65,9 +67,10 @@ def is_never_fast(state: State, id_: InstanceId, replies: Mapping[ReplicaId, Rec
     The coordinator is a required acceptor itself. If it has lost its record, or has scheduled the instance for a later
     time instead of using the fast path, it has not agreed.
 
-    Only the coordinator decides fast, and it does not after it has promised a ballot. But its acknowledgement alone
-    proves nothing: it may have answered a client, and then lost the record of the decision in a power cut. A NOP would
-    erase that write. In that case every required acceptor holds exactly `initDep`, so one that does not is the proof.
+    Only the coordinator decides fast, and it does not after it has promised a ballot. But the coordinator's answer
+    alone proves nothing. It may have replied to a client, and then lost the record of the decision in a power cut. A
+    NOP would erase that write. In that case, though, every required acceptor has acknowledged exactly `initDep`. So the
+    proof is a required acceptor that has not acknowledged `initDep`.
     """
     own = replies.get(id_.lane)
     if own is None:

@@ -1,10 +1,11 @@
-"""Thrifty requests: a lone request among near peers goes only to as many as it needs. The others save a wake-up.
+"""Thrifty requests go only to as many near peers as they need, so that the other peers need not wake up.
 
 Say that A needs one acknowledgement, and B and C are in the same room. A asks B alone, and C goes on sleeping. If B has
 not replied after `THRIFT_US`, the caller (`coordinator` or `reads`) asks C too. Safety does not depend on it, since any
 message may be lost.
 
-A request is *lone* if its caller has no other open, and a peer is *near* if it answers within a few milliseconds.
+Only a *lone* request is thrifty: its caller must have no other open request. A peer is *near* if it answers within a
+few milliseconds.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ THRIFT_US: Final = 10_000
 GENEROUS_US: Final = 1_000_000
 """The time for which every request goes to all peers, after a thrifty one was overdue.
 
-Peers that stall again and again then cost one wait of `THRIFT_US` in this time, and not one for each request.
+If peers stall again and again, the wait of `THRIFT_US` is then paid once in this time, and not by every request.
 """
 PREFERENCE_US: Final = 1_000
 """A preferred peer is chosen even if its round trip is longer than another's by this much.
@@ -42,14 +43,15 @@ class Thrift:
         """The peers that did not answer the last overdue request in time. They are chosen last."""
 
     def skipped(self, needed: int, preferred: tuple[ReplicaId, ...] = ()) -> tuple[ReplicaId, ...]:
-        """Return the peers that a request for `needed` answers skips. If there are any, the timer is set.
+        """Return the peers to skip for a request that needs `needed` answers. If any are skipped, set the timer.
 
-        A *preferred* peer is one whose agreement spares the caller a sync, and a *laggard* one that was late the last
-        time. A peer that is both is asked in addition. Say that B stalled once. If it were never asked again, it could
-        not show that it has recovered, and every later write would pay for the sync.
+        A *preferred* peer is one whose agreement spares the caller a sync, and a *laggard* is a peer that was late the
+        last time. A preferred laggard is asked in addition to the `needed` peers. Say that B stalled once. If it were
+        never asked again, it could not show that it has recovered, and every later write would pay for the sync.
 
-        Below `SCHEDULED_SINCE` no peer is skipped. An older release does not name in its proposals a batch that it has
-        learned from a Commit alone, so it would miss its own fast path.
+        Below `SCHEDULED_SINCE` no peer is skipped. A skipped peer learns the batch only from its Commit. An older
+        release leaves such a batch out of the dependencies that it proposes, so that peer's own batches would miss the
+        fast path.
         """
         state = self._state
         peers = self._state.peers

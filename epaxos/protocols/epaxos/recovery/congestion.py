@@ -1,8 +1,8 @@
 """Postpones recoveries while links are full (R6, R11). A wrong guess costs time, never safety.
 
-A recovery's messages would wait in the same queues as the messages that they are meant to replace, and may add the
-batch to them. So the recovery waits for an *echo* from each peer behind a queue: the answer to an echo request,
-which shows that all earlier messages have arrived. Most instances are decided by then.
+A recovery's messages would wait in the same queues as the messages that they are meant to replace, and may add a copy
+of the batch to those queues. So the recovery waits for an *echo* from each peer behind a queue: the answer to an echo
+request, which shows that all earlier messages have arrived. Most instances are decided by then.
 
 `peer_hints` has the table of the states of a peer that are named here.
 """
@@ -58,9 +58,9 @@ class Congestion:
         lasts at most `QUEUED_WAIT_US`. While a quorum answers Recover late, the recoveries themselves are stuck in
         queues. Every link then counts as congested, and the wait has no such limit.
 
-        The batch of a starving coordinator is left to that coordinator, unless the batch holds up all other keys too.
-        Say that A writes more than its links carry. Without that exception, each checkpoint would stop the healthy
-        sites until A's Commit has passed A's whole queue (R13).
+        A coordinator is *starving* if recoveries have lately dropped a batch that it was still sending. Its batches are
+        not recovered, unless a batch holds up all other keys too. Say that A writes more than its links carry. Without
+        that exception, each checkpoint would stop the healthy sites until A's Commit has passed A's whole queue (R13).
         """
         state = self.state
         now_us = state.now.mono_us
@@ -91,9 +91,10 @@ class Congestion:
         return not all(cleared)
 
     def _is_left_to_coordinator(self, instance: Instance) -> bool:
-        """True if the instance is not recovered yet, because its starving coordinator may still be sending it (R11).
+        """True if the recovery should wait, because the coordinator may still be sending the batch (R11).
 
-        This applies only to the first recovery, and only if the batch is slow to send or is unknown here.
+        This applies only if the coordinator is *starving*: a recovery has lately dropped one of its batches in transit.
+        It also applies only to the first recovery, and only if the batch is slow to send or is unknown here.
 
         Once the coordinator has fallen silent, the recovery waits for only `QUEUED_WAIT_US` more.
         """
@@ -108,7 +109,7 @@ class Congestion:
         )
 
     def on_still_sending(self, peer: ReplicaId, message: StillSending) -> None:
-        """Record that the coordinator of a lane is starving, and tell the other peers (R11).
+        """Record that a coordinator is *starving*, so that recoveries wait for its slow batches. Tell the peers (R11).
 
         The message is passed on because, on the coordinator's narrowest link, the original may wait behind the batches
         that were dropped.
@@ -118,14 +119,15 @@ class Congestion:
             self.state.send(self.state.others_than({peer}), message)
 
     def on_majority(self, recovery: Recovery) -> None:
-        """Record that a majority has answered Recover. Links count as congested if it was late, and otherwise not."""
+        """Record that a majority has answered Recover. Links count as congested only if that majority was late."""
         self._congested_until_us = self.state.now.mono_us + CONGESTED_US if self._is_late(recovery) else 0
 
     def _is_late(self, recovery: Recovery) -> bool:
         """True if the nearest majority should have answered Recover by now: after a round trip and two saves.
 
         A minority whose links are full is not expected to answer, however near it is (R13). Otherwise each recovery
-        through a farther peer would seem late, and the next one would await that minority's echo without a limit.
+        through a farther peer would seem late, and the next recovery would wait without a limit for that minority's
+        links to drain.
         """
         state = self.state
         peers = state.peers
@@ -140,8 +142,8 @@ class Congestion:
     def waiting(self, *, early: bool) -> list[Instance]:
         """Return the instances that were postponed with this value of `early`.
 
-        Those that are decided, or that a peer has begun to recover, are forgotten. A recovery from here would only
-        outbid that peer.
+        A postponed instance is forgotten if it is decided, or if a peer has begun to recover it. A recovery from here
+        would only outbid that peer.
         """
         state = self.state
         self.postponed = {

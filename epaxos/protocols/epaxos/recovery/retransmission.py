@@ -121,9 +121,10 @@ class Retransmission:
     def back_off_us(self, id_: InstanceId) -> int:
         """Return the pause before the next attempt to recover `id_`.
 
-        The pause doubles with each attempt of this replica. If the ballot shows that the replicas together have made
-        more rounds of attempts, it doubles with each of those instead. Round trips may be longer than any that was
-        measured. With a fixed pause, recoverers would then outbid each other for ever.
+        The pause doubles with each attempt of this replica. The ballot shows how many rounds of attempts all replicas
+        together have made. If that number is higher, the pause doubles with each round instead. The pause must grow
+        because round trips may be longer than any that was measured. With a fixed pause, recoverers would then outbid
+        each other for ever.
         """
         instance = self.state.live.get(id_)
         rounds = 0 if instance is None else min(instance.bal // self.state.n, ROUNDS_MAX)

@@ -35,7 +35,9 @@ def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
 
 
 def _is_reserved(owner: State, id_: InstanceId) -> bool:
-    """True if the owner had reserved the slot, and began to recover it after a restart, so that it has a record.
+    """True if the slot's owner had reserved it, and has a record of it.
+
+    The owner writes such a record when it begins to recover its reserved slots after a restart.
 
     The reservation alone proves nothing. In an old copy of a disk, the slot may be reserved and without a record
     although the replica went on to use it.
@@ -71,7 +73,7 @@ def _unexecuted(state: State, executed: Frontier) -> Iterator[Instance]:
 
 
 def _guess(copies: Sequence[Instance], zero: Vector) -> Salvaged:
-    """Return the guess for one instance from its copies: a decision as it is, and otherwise the batch if any has it.
+    """Guess the decision of one instance from its copies. Keep a known decision, or else any copy of the batch.
 
     Say that the only survivor C has the batch, and has voted for a NOP in a recovery that never ended. The lost
     replicas A and B may have decided the batch, and replied to its client. So the batch is kept. Among its copies the
@@ -85,7 +87,7 @@ def _guess(copies: Sequence[Instance], zero: Vector) -> Salvaged:
         return Salvaged(best.id, NOP, zero, Evidence.MISSING)
     if best.phase is Phase.ACC and not best.nop:
         return Salvaged(best.id, best.batch, best.dep, Evidence.ACCEPTED)
-    # A fast decision has exactly the dependencies that the coordinator proposed (`init_dep`), and a slow one at least
-    # those. A scheduled one has those of every acknowledgement.
+    # A fast decision has exactly the dependencies that the coordinator proposed (`init_dep`), and a slow decision has
+    # at least those. The decision of a scheduled (hot-key) instance includes the dependencies of every acknowledgement.
     answers = (each.ack_dep for each in copies if each.kind and each.ack_dep)
     return Salvaged(best.id, best.batch, reduce(join, answers, best.init_dep or zero), Evidence.PREACCEPTED)

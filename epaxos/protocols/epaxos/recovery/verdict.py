@@ -9,10 +9,10 @@ on the other: replicas then run the two in different orders, and two increments 
 proof that nothing was decided, and a kept candidate needs proof that every competitor depends on it. A NOP can be
 proposed in error only for a garbage-collected write, and a majority then refuses to vote (`garbage`).
 
-Q is the set of replicas whose answers the recovery has read. A slow quorum may lack f replicas, and a fast quorum e;
-among five replicas, f = e = 2. A *fast* decision is made by a fast quorum that agrees with `initDep`, the coordinator's
-proposal. The *candidate* is the value that may have been decided that way. A *competitor* is a conflicting instance
-that neither depends on the candidate nor is among its dependencies.
+Q is the set of replicas whose answers the recovery has read. A slow quorum is all replicas but f, and a fast quorum is
+all but e. Among five replicas, f = e = 2. A *fast* decision is made by a fast quorum that agrees with `initDep`, the
+coordinator's proposal. The *candidate* is the value that may have been decided that way. A *competitor* is a
+conflicting instance that neither depends on the candidate nor is among its dependencies.
 
 Only an *immediate* instance has that fast path. A *scheduled* instance is acknowledged at an agreed time by one
 majority, and is either voted or unanimous. A *voted* instance is decided by votes alone. A *unanimous* instance can
@@ -37,10 +37,10 @@ def from_evidence(state: State, id_: InstanceId, replies: dict[ReplicaId, Recove
 
     A known decision needs no code here (R0): a replica that knows the decision answers with a Commit.
 
-    A value that votes have decided has a vote in every majority, and all later ballots have repeated it. So the newest
-    vote is the only value that may have been decided (R1). Votes are compared by the ballot at which they were cast,
-    and not by the voter's later promise. Say that D voted for a NOP at ballot 4, alone, that x was decided at ballot 5,
-    and that D has promised ballot 9. Compared by promise, D's NOP would win.
+    If votes have decided a value, every majority has a replica that voted for it, and all later ballots have repeated
+    that value. So the newest vote is the only value that may have been decided (R1). Votes are compared by the ballot
+    at which they were cast, and not by the voter's later promise. Say that D voted for a NOP at ballot 4, alone, that x
+    was decided at ballot 5, and that D has promised ballot 9. Compared by promise, D's NOP would win.
 
     If no answer has a vote, no lower ballot can gather a majority of votes any more, since all these replicas have
     promised the new ballot. So an instance that only votes can decide was not decided, and becomes a NOP (L5). An
@@ -188,9 +188,9 @@ def beats(state: State, id_: InstanceId, other: InstanceId) -> bool:
     Each of the three would have named y in an answer about x. So only two replicas can have agreed with x, and x was
     not decided fast (S5).
 
-    In general k must exceed n − f − e, which the quorum sizes make at least e − 1. With y's coordinator, more than e
-    replicas then disagree with x, and a fast quorum may lack only e. Without this rule, the two recoveries could wait
-    for ever.
+    In general k must exceed n − f − e. The quorum sizes are chosen so that n − f − e is at least e − 1, so k is at
+    least e. With y's coordinator, more than e replicas then disagree with x, and a fast quorum may lack only e. Without
+    this rule, the two recoveries could wait for ever.
     """
     instance = state.get(other)
     if instance is not None and instance.phase is Phase.COM:
