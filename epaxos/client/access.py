@@ -46,7 +46,7 @@ class Login:
         self._file = secret.file if secret and secret.file and os.path.isfile(secret.file) else None
 
     def greeting(self) -> bytes:
-        """Return the AUTH command with what the password's file holds now, or nothing without a password."""
+        """Return the AUTH command, or empty bytes if there is no password. A password file is read anew each time."""
         if self._file is not None:
             with suppress(ConfigError):  # the file may be half replaced
                 self._password = Secret(file=self._file).value
@@ -108,7 +108,7 @@ class Encryption:
         return stream
 
     def _context(self, checks_host: bool) -> ssl.SSLContext:
-        """Return the context for the files as they are now."""
+        """Return a TLS context made from the certificate files as they are now."""
         assert self._tls is not None
         with suppress(ConfigError):  # the files may be half replaced
             self._contexts[checks_host] = client_context(self._tls, checks_host=checks_host)

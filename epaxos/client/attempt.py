@@ -22,13 +22,13 @@ class Attempt(Generic[T]):
     next one takes 1 s, and that each caller gives up after 0.5 s. If the call ended with its caller, the client would
     never connect.
 
-    Tasks that came before a call began also share its failure. Otherwise the last of many tasks would wait until the
-    calls of all others have failed, one after the other.
+    If a call fails, all tasks that were already waiting when it began get its error. Otherwise the last of many tasks
+    would wait until the calls of all others have failed, one after the other.
     """
 
     def __init__(self, make: Callable[[], Awaitable[T]], spawn: Spawn) -> None:
         self.lock = trio.Lock()
-        """The waiting tasks pass it one by one, so that they go on in the order in which they came."""
+        """The waiting tasks take this lock one by one, so that they continue in the order in which they came."""
         self._make = make
         self._spawn = spawn
         self._latest: _Run[T] | None = None

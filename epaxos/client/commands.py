@@ -38,7 +38,7 @@ def _expect_value(reply: object) -> bytes | None:
 
 
 def _ms(seconds: float) -> int:
-    """Return a lifetime in milliseconds. One that is not 0 does not become 0."""
+    """Return a lifetime in milliseconds, rounded up so that a short lifetime does not become 0."""
     return math.ceil(seconds * 1e3)
 
 
@@ -55,7 +55,7 @@ class Commands(abc.ABC):
         these."""
 
     async def ping(self) -> None:
-        """Return when a replica has answered. It may lack a quorum."""
+        """Return when a replica has answered. That replica may lack a quorum."""
         expect(bytes, await self.execute("PING"))
 
     async def stale(self, *words: Word) -> Stale[Any]:
@@ -74,7 +74,7 @@ class Commands(abc.ABC):
     async def get(self, key: Key, *, stale: Literal[True]) -> Stale[bytes | None]: ...
 
     async def get(self, key: Key, *, stale: bool = False) -> bytes | Stale[bytes | None] | None:
-        """Return the value of `key`. With `stale`, return it with its age, as the method of that name does."""
+        """Return the value of `key`. With `stale`, return it with its age, as the method `stale` does."""
         if stale:
             found = await self.stale("GET", key)
             return Stale(_expect_value(found.value), found.age_ms)

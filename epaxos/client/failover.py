@@ -21,7 +21,8 @@ SUSPECT_S: Final = 0.5
 HEAD_START_S: Final = 0.5
 """How long only the suspect is probed. A healthy suspect answers within this time, so no other replica is asked."""
 PROBE_TIMEOUT_S: Final = 1.0
-"""The least time that the suspect gets for its probe. It also gets twice the time that another replica needed."""
+"""The least time that the suspect gets to answer its probe. If twice the time that another replica needed is longer,
+the suspect gets that instead."""
 PAUSE_S: Final = 0.5
 """The pause between two rounds of probes."""
 
@@ -30,8 +31,8 @@ QUESTION: Final = ("EXISTS", "")
 ROLE: Final = ("INFO", "replication")
 """The question of a probe while large or blocking commands are in flight: it asks whether the replica is ready.
 
-The replica answers it alone, so large values on the peer links cannot delay the reply. In return, the client leaves a
-cut-off replica only once that replica has noticed that it is cut off.
+The replica answers it alone, so large values on the peer links cannot delay the reply. The drawback is that the client
+leaves a cut-off replica only once that replica has noticed that it is cut off.
 """
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]

@@ -22,9 +22,10 @@ from epaxos.security.handshake import NEEDS_TLS
 
 MEMBERS: Final = encode(("EPAXOS", "MEMBERS"))
 UNORDERED: Final = encode(("EPAXOS", "UNORDERED"))
-"""Its reply is ignored. A replica up to 0.4.0 refuses this command and keeps the order, which costs only time."""
+"""Lets the replica run this connection's commands in any order. The reply is ignored: a replica up to 0.4.0 refuses
+this command and keeps the order, which costs only time."""
 _STATUS: Final = encode(("EPAXOS", "STATUS"))
-"""The question for releases before 0.2.0, which lack `MEMBERS`."""
+"""Asks for the identity of a replica whose release is before 0.2.0, and so lacks `MEMBERS`."""
 TOO_MANY_CLIENTS: Final = "max number of clients reached"
 _REPLY_BYTES_MAX: Final = 1 << 20
 _RESTORED_ID: Final = re.compile(r"[0-9a-f]{16}")
@@ -36,7 +37,7 @@ class TooManyClients(ConnectionError):
 
 
 class InARead(ConnectionError):
-    """The replica runs, and a read keeps it from serving."""
+    """The replica runs, but is busy with a long read and cannot serve."""
 
     def __init__(self, reply: str) -> None:
         super().__init__(reply.removeprefix("BUSY "))

@@ -1,7 +1,8 @@
 """Looks up the host names of replicas, also when that takes longer than an attempt to connect may.
 
 While the first name server is down, the C library needs 5 s for every lookup, and an attempt ends before that. So a
-lookup outlasts the attempt that began it, and its late answer serves the next attempts. A prompt answer is not cached.
+lookup goes on after the attempt that began it, and the next attempts use its late answer. A prompt answer is not
+cached.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _LOOKUPS: Final = trio.lowlevel.RunVar[dict[str, "_Lookup"]]("lookups")
 
 
 class _Lookup:
-    """One lookup, in a task that ends at `tcp.LOOKUP_US` or with the event loop."""
+    """One lookup, in a task of its own. The task ends after `tcp.LOOKUP_US` at most, or with the event loop."""
 
     def __init__(self, address: Address) -> None:
         self.expires_s = math.inf

@@ -19,16 +19,17 @@ class Stranger(ConnectionError):
 
 
 class Places:
-    """Numbers the addresses. A number keeps its meaning, and the first ones are the positions in the file."""
+    """Gives each address a number that never changes. The addresses of the file come first, in the file's order."""
 
     def __init__(self, config: Config) -> None:
         self.names = list(config.names)
         """The name of each address. Names are unique, since errors and links identify an address by its name."""
         self.addresses = [replica.client for replica in config.replicas]
         self.discovered: list[int] = []
-        """The current members whose addresses the file lacks."""
+        """The numbers of the current members' addresses that the file lacks."""
         self.cluster = config.cluster
-        """The name of the cluster. With endpoints it is empty until the first replica has passed `check`."""
+        """The name of the cluster. If the client was given endpoints and no file, it is empty until the first replica
+        has passed `check`."""
         self.known: Identity | None = None
         """The newest account of the members that a replica of the cluster has given."""
         self._config = config
@@ -69,8 +70,8 @@ class Places:
             raise Stranger(f"the server at {address} is no replica of epaxos. {_CORRECT}")
         if self.cluster and found.cluster not in ("", self.cluster):
             raise Stranger(f"{address} belongs to cluster {found.cluster!r}, not to {self.cluster!r}. {_CORRECT}")
-        # Two kinds of replicas report no id. A new learner has no data yet, and passes. A release without ids cannot
-        # restore, so the id of its cluster is the cluster's name.
+        # Two kinds of replicas report no `cluster_id`. A new learner has no data yet, and passes this check. An old
+        # release has no such ids and cannot restore a backup, so its cluster's name stands for the id.
         cluster_id = found.cluster_id or (config.cluster_id if found.cluster else config.cluster)
         if config.cluster_id not in ("", cluster_id):
             raise Stranger(
@@ -78,7 +79,8 @@ class Places:
                 "restore, stop the old replicas, and use the file that `epaxos restore` printed"
             )
         if at >= config.n:
-            # From the far end of a tunnel, an advertised 127.0.0.1:6379 may be another cluster of the same name and id.
+            # Also require a known member's disk. Say that the client uses a tunnel, and the cluster advertises
+            # 127.0.0.1:6379. On the client's machine, that address may be another cluster of the same name and id.
             disks = set() if self.known is None else {member.disk for member in self.known.members} - {""}
             if not any(member.disk in disks for member in found.members):
                 raise Stranger(
@@ -95,8 +97,9 @@ class Places:
     def _may_stand_in(self, at: int, found: Identity) -> bool:
         """True if a replica with another name than in the file may serve at this address.
 
-        That holds for an endpoint, and for a load balancer, whose address is not a member's. It also holds if the
-        client has seen this replica take over the address from a member that was removed.
+        That holds if the address was given as an endpoint, which names no replica. It holds for a load balancer, which
+        is recognised by an address that no member has. It also holds if the client has seen this replica take over the
+        address from a member that was removed.
         """
         if self._config.replicas[at].is_endpoint:
             return True

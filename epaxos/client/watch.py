@@ -27,18 +27,20 @@ from epaxos.runtime.nursery import bare_nursery
 PING_S: Final = 1.0
 """The silence after which a watcher sends a heartbeat. A frozen replica does not answer it."""
 BEAT_S: Final = 5.0
-"""The shortest time between two heartbeats that take a quorum. They are replicated commands, unlike PING."""
+"""The shortest time between two heartbeats that need a quorum. Such a heartbeat is a replicated command. All other
+heartbeats are PINGs."""
 PAUSE_S: Final = 1.0
 """How long a watcher waits when no replica can be reached."""
 _GLANCE_S: Final = 0.05
-"""The least time that a watcher reads before it counts silence. Data may arrive while its caller is busy."""
+"""The least time for which a watcher tries to read before it regards the replica as silent. Data may have arrived while
+the watcher's caller was busy."""
 _READ_BYTES: Final = 64 * 1024
 _OF_KEY: Final = b"__keyspace@0__:"
 _BEAT: Final = b"\0beat"
 """A channel on which no program publishes."""
 _SPECIAL: Final = re.compile(rb"([\\*?\[])")
 _PASSING: Final = TRANSIENT | ITS_OWN
-"""The reasons of `Rejected` that may pass, or concern only one replica. The watcher connects again after them."""
+"""The reasons of `Rejected` that are temporary, or concern only one replica. The watcher connects again after them."""
 
 
 class Change(NamedTuple):
@@ -82,7 +84,7 @@ class _Watcher(AsyncIterator[Change]):
         self._since_s = 0.0
         """When data was last sent or received."""
         self._beat_s = 0.0
-        """When the last command was sent that takes a quorum."""
+        """When the watcher last sent a command that needs a quorum."""
         self._receiving = Attempt(self._receive, _spawn)
         """Receiving goes on when the caller is cancelled. Otherwise a caller that polls with a short timeout would
         never finish connecting, or detecting a failure."""
@@ -112,7 +114,7 @@ class _Watcher(AsyncIterator[Change]):
                 return Change(word[2].removeprefix(_OF_KEY), word[3].decode())
 
     async def _receive(self) -> None:
-        """Take the next step towards more data for `_reader`."""
+        """Connect if there is no connection, or else read more data into `_reader`."""
         if self._stream is None:
             await self._connect()
         else:

@@ -5,11 +5,11 @@ so it sends the batch to the new leader C, and the log may hold it twice. No lea
 since links also duplicate and delay. The second copy is decided as a NOP instead. The log before an entry determines
 whether it is a copy, so all replicas agree on that, also after a restart.
 
-The memory is bounded. A batch is named by its *origin*, the replica whose clients sent it, by the origin's
-*incarnation*, which grows with each restart, and by a number that grows. For each origin a window of numbers below the
-highest is kept. A batch below the window may be a copy, so it is refused as well. If the origin still waits for that
-batch, it tells the clients that the batch was not applied. A batch of an earlier incarnation is refused too: its
-numbers are forgotten, and its clients lost their connections with the restart.
+The memory is bounded. A batch's name has three parts. The *origin* is the replica whose clients sent the batch. The
+*incarnation* grows with each restart of the origin. The number grows with each batch. For each origin, only a window of
+numbers below its highest one is remembered. A batch below the window may be a copy, so it is refused as well. If the
+origin still waits for that batch, it tells the clients that the batch was not applied. A batch of an earlier
+incarnation is refused too: its numbers are forgotten, and its clients lost their connections with the restart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Decided(NamedTuple):
     refused: list[int]
     """As `Dedup.refused`."""
     rows: list[tuple[ReplicaId, int, int, bytes]]
-    """(origin, incarnation, highest number, the bits of `Dedup`, little-endian) of each origin."""
+    """For each origin: (origin, incarnation, highest number, a little-endian bitmap of the numbers seen)."""
 
 
 NOTHING_DECIDED: Final = Decided(0, [], [])
@@ -55,9 +55,10 @@ class Dedup:
     def decided(self) -> Decided:
         """Return the state from which a later incarnation continues, once the log up to `upto` is compacted.
 
-        Say that `INCR k` is entry 5, and B compacts its log up to 7 and restarts. Without the rows, B alone would apply
-        a copy that arrives as entry 12. Without `refused`, it would do the same with a copy that was entry 8 when the
-        rows were saved.
+        Say that `INCR k` is entry 5, and B compacts its log up to 7 and restarts. Without `rows`, B would forget that
+        batch, and be the only replica to apply a copy that arrives as entry 12. A copy at entry 8 may have been refused
+        before the rows were saved. B does not judge that entry again, so without `refused` it would apply that copy
+        too.
         """
         rows = [
             (origin, incarnation, highest, seen.to_bytes(seen.bit_length() + 7 >> 3, "little"))

@@ -41,7 +41,7 @@ class Election(abc.ABC):
 
     @abc.abstractmethod
     def campaign(self, *, is_invited: bool) -> None:
-        """Look for a new leader. A replica that `is_invited` is to lead itself, even if another leader lives."""
+        """Begin an election. With `is_invited`, the leader has asked this replica to take over although it is alive."""
 
     @abc.abstractmethod
     def wins(self) -> bool:
@@ -56,7 +56,8 @@ class Election(abc.ABC):
     def start(self) -> None:
         """Begin the first election timeout. A replica that is a majority by itself leads at once.
 
-        The first voter of a new epoch campaigns at once, or each change of epoch would stop all clients for a timeout.
+        After a change of the voters, one designated voter (`is_first`) campaigns at once. Otherwise each such change
+        would stop all clients for a timeout.
         """
         if self.state.quorum == 1:
             self.campaign(is_invited=True)
@@ -86,7 +87,8 @@ class Election(abc.ABC):
         """Shorten a timeout that was drawn from much longer round trips than the present ones.
 
         Say that B stalls for 10 s, and so answers a ping of A that late. A draws a timeout of 50 to 100 s. The next
-        ping takes milliseconds, but without a leader A's clients would still wait for all of that timeout.
+        ping takes only milliseconds. If there is no leader and A kept that timeout, its clients would wait for all of
+        it.
         """
         base_us = self._base_us()
         # The factor of 4 keeps mere jitter from cutting a timeout short.
@@ -114,9 +116,9 @@ class Election(abc.ABC):
         if self.state.role is Role.LEADER or self.state.quorum == 1:
             return
         if self.state.has_first and not self.state.term and self._timeout_us < self.state.election_us():
-            # The timeout was drawn before the round trips were known, and is too short for them. The replica that
-            # campaigns first in a new epoch may still be on its way to winning, and a second candidate would only delay
-            # it.
+            # The timeout was drawn before the round trips were known, and is too short, so draw it again. The voters
+            # have just changed, and the one that campaigns first may be about to win. A second candidate would only
+            # delay it.
             self._timeout_us = self.state.election_us() + self.state.rng.randrange(0, self.state.election_us())
         if self.state.now.mono_us < self._since_us + self._timeout_us:
             self._set_timer()
@@ -144,9 +146,9 @@ class Election(abc.ABC):
         return peer == self.state.leader
 
     def peer_up(self, peer: ReplicaId) -> None:
-        """Ask the peer again.
+        """Repeat the requests of the current campaign to a peer whose link has come up.
 
-        If earlier elections failed, end the timeout soon, since they may have lacked this link.
+        Earlier elections may have failed for lack of this link. In that case, end the timeout soon.
         """
         self.state.unlinked.discard(peer)
         self.ask((peer,))
@@ -175,7 +177,8 @@ class Election(abc.ABC):
         """True if a leader was heard within an election timeout. Such a leader is not voted out (stickiness).
 
         Say that only the link between C and the leader A breaks. If B voted for C, A would be deposed although it
-        works, and all clients would wait for an election. Then A would miss its new leader C, and do the same in turn.
+        works, and all clients would wait for an election. A would then not hear its new leader C, and would depose C in
+        the same way.
         """
         state = self.state
         if state.role is Role.LEADER:

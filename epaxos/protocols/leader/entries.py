@@ -4,13 +4,13 @@ Entries that have not executed or are not durable are in memory. The others are 
 terms of all entries are in memory, as the few indices at which they change. Indices begin at 1; entry 0 has term 0.
 
 Once a majority has a snapshot of the state, the engine stops reading the entries that it covers (`Compact`). The last
-of them becomes the *base*, which Raft calls the snapshot index, and the log begins after it. The term of the base is
-still needed, to compare logs. So is the state of `Dedup`, which says which batches the log has held already, and cannot
-be rebuilt without the entries. One record has all three. A replica that still lacks such entries gets a snapshot, and
-the record with it (`Install`).
+of them becomes the *base*, which Raft calls the snapshot index, and the log begins after it. One record holds the index
+of the base, its term, and the state of `Dedup`. The term is needed to compare logs. `Dedup` says which batches the log
+has held already, and cannot be rebuilt without the entries. A replica that lacks compacted entries gets a snapshot
+together with that record (`Install`).
 
-The log before the last checkpoint stays for a while, for followers that lag. A start reads its `Summary` instead, so a
-damaged entry there does not keep the replica from starting.
+The log before the last checkpoint stays for a while, for followers that lag. A starting replica reads a `Summary` in
+place of those entries, so a damaged one does not keep it from starting.
 
 `Member` owns the log, and emits its saves.
 """
@@ -118,7 +118,7 @@ def encode_base(base: Base) -> bytes:
 
 
 class Summary(NamedTuple):
-    """All that a start needs to know of the executed entries up to a checkpoint. They never change."""
+    """What a starting replica needs to know about the executed entries up to a checkpoint, which never change."""
 
     upto: int = 0
     terms: Sequence[tuple[int, int]] = ()
@@ -178,14 +178,17 @@ class Entries(abc.ABC):
 
     @abc.abstractmethod
     def put(self, index: int, entry: Entry, write_seq: int) -> range:
-        """Put an entry at `index`, by the save `write_seq`. Return the indices of the entries that it drops."""
+        """Put an entry at `index`, and return the indices of the entries that this drops.
+
+        `write_seq` is the number of the save that writes the entry to disk.
+        """
 
     @abc.abstractmethod
     def contradicting(self, base: Base) -> range:
-        """Return the indices of the entries that cannot follow the snapshot with this base."""
+        """Return the indices of the entries that must be dropped when a snapshot that ends at `base` is installed."""
 
     def terms(self, upto: int) -> list[tuple[int, int]]:
-        """Return `Summary.terms`. The list is empty unless the log is compared by its terms."""
+        """Return `Summary.terms` for the log up to `upto`. It is empty in Paxos, which compares no logs by terms."""
         return []
 
     def get(self, index: int) -> Entry | None:
@@ -223,8 +226,9 @@ class Entries(abc.ABC):
     def evict(self, executed: int) -> None:
         """Drop from memory the entries up to `executed` that are on disk.
 
-        An entry can execute before this disk has it, since other disks committed it. If it left the memory then, a
-        follower that lags would be sent what the disk has at that index: nothing, or the entry that was replaced.
+        An entry can execute before this disk has it, since other disks committed it. Such an entry stays in memory.
+        Otherwise a lagging follower would be sent what the disk still has at that index: nothing, or an older entry
+        that was replaced.
         """
         upto = min(executed, self.durable)
         while self._lowest <= upto:
@@ -236,7 +240,7 @@ class Entries(abc.ABC):
         self.base = index
 
     def erase(self, count: int) -> range:
-        """Return the indices of up to `count` entries before the log, whose records are deleted now, oldest first."""
+        """Return the indices of up to `count` compacted entries, oldest first. The caller deletes their records."""
         erased = range(self._erased + 1, min(self._erased + count, self.base) + 1)
         self._erased += len(erased)
         return erased
@@ -279,11 +283,11 @@ class Log(Entries):
         return [(index, term) for index, term in zip(self._starts, self._terms, strict=True) if index <= upto]
 
     def holds(self, index: int, term: int) -> bool:
-        """True if the entry at `index` has that term. All entries before it are then equal too (log matching).
+        """True if the entry at `index` has that term. Two logs that share such an entry are equal up to it.
 
-        That is so because a term has one leader, which fills each index once, and a replica takes an entry only after
-        the same predecessor as in the leader's log. Entries before the base are unknown, so a late message about them
-        matches nothing.
+        This is Raft's log matching. A term has one leader, which fills each index once. And a replica takes an entry
+        only if the entry before it is the same as in the leader's log. Entries before the base are unknown, so a late
+        message about them matches nothing.
         """
         return self.base <= index <= self.last and self.term(index) == term
 
@@ -303,7 +307,7 @@ class Log(Entries):
         return index
 
     def contradicting(self, base: Base) -> range:
-        """Return all entries after the base, unless this log has the base entry.
+        """Return the indices of all entries after the snapshot's last entry, `base`, unless this log has that entry.
 
         Without that entry, the later ones would continue another history than the snapshot's.
         """

@@ -1,8 +1,8 @@
 """Flow control for one follower: a send window in bytes that follows the delay of its acknowledgements.
 
 Each `leadership.Progress` has one. Say that 8 MB may always be in flight. On a link of 10 Mbit/s they queue for six
-seconds, the heartbeats behind them too, and the follower begins an election. With 100 KB instead, a link of 100 ms
-carries only 1 MB a second. So this window doubles in each round trip while entries are acknowledged promptly, and
+seconds. The heartbeats wait in the same queue, so the follower begins an election. With 100 KB instead, a link of 100
+ms carries only 1 MB a second. So this window doubles in each round trip while entries are acknowledged promptly, and
 halves while they queue.
 """
 
@@ -77,9 +77,9 @@ class Window:
             _, size, sent_us = self._flight.popleft()
             self._flight_bytes -= size
             took_us = now_us - sent_us
-            # The smallest window causes no queue, so a delay there means a slower route or disk. The delay then becomes
-            # the new fastest time. By the old fastest time, every acknowledgement would be late, and the window would
-            # never grow again.
+            # The smallest window causes no queue, so a delay at that size means that the route or the disk has become
+            # slower. Take that delay as the new `_fastest_us`. Compared with the old value, every acknowledgement would
+            # count as late, and the window would never grow again.
             if took_us < self._fastest_us or self._limit_bytes == self._least_bytes:
                 self._fastest_us = took_us
             if took_us > self._fastest_us + max(self._fastest_us, self._slack_us):

@@ -1,9 +1,10 @@
 """Forwarding: it carries the batches of this replica's clients to the leader, and tracks them until they execute.
 
-`LeaderProtocol` passes each `Propose` here. The leader appends a batch, and the replica that it came from answers it:
-execution there finds the waiting clients by the batch's name. Until then the origin sends it again when the leader
-changes, when the link broke, and now and then. This is safe because a batch takes effect once however often the log
-holds it (`dedup`). It is needed because a leader may be lost with everything that was sent to it.
+`LeaderProtocol` passes each `Propose` here. The leader appends the batch. The *origin*, the replica that the batch came
+from, answers the clients when it executes the batch, and finds them by the batch's name. Until then the origin resends
+the batch: when the leader changes, after a broken link, and periodically. This is safe because a batch takes effect
+once however often the log holds it (`dedup`). It is needed because a leader may be lost with everything that was sent
+to it.
 
 A batch that was never sent, because no leader was known by its deadline, is rejected: it was certainly not applied. A
 batch that was sent stays open even after its deadline. Say that `SET k 1` times out, and its client is told that the
@@ -11,7 +12,8 @@ outcome is unknown and goes on with `SET k 2`. The first may still be on its way
 So the engine holds the second back until the first is decided.
 
 The *window* is the most batches of this replica that may be proposed and not executed. It bounds the memory of all
-replicas. The engine proposes a batch only for a `Credit`, so each batch that executes or is rejected returns one.
+replicas. The engine spends one `Credit` on each batch that it proposes, and gets it back when the batch executes or is
+rejected.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class Forwarding:
         decided."""
 
     def start(self) -> None:
-        """Grant the whole window. No client waits for the batches of earlier incarnations."""
+        """Grant the engine all its credit. Batches from before a restart take none, since no client waits for them."""
         self.state.effects.append(Credit(n=self.state.window))
 
     def propose(self, batch: Batch, deadline_us: int) -> None:
@@ -85,14 +87,14 @@ class Forwarding:
         A leader that hands over is not `accepting`. It holds its batches too, so that its successor can catch up.
 
         A rejection tells the client that its command was not applied, so it may send its `INCR k` again. If a copy of
-        the first were still on its way to the leader, k would grow twice. So a batch is rejected only if no copy has
-        left, or if `Dedup` will refuse them all.
+        the first were still on its way to the leader, k would grow twice. So a batch is rejected only if no copy was
+        sent, or if `Dedup` will refuse them all.
         """
         state = self.state
         name = own.batch.name
         if state.dedup.knows(name):
-            # The batch is not decided yet. So `Dedup` can know it only as too old to remember, and will refuse every
-            # copy of it.
+            # The batch is not decided yet, so `knows` means that its number is below the window that `Dedup` remembers.
+            # `Dedup` will refuse every copy of it.
             self._settle(own, Rejected("busy", "it was lost on its way, and too many later batches were decided"))
             return
         if state.leader is None or (state.is_leader and not self.lead.accepting):
@@ -121,8 +123,8 @@ class Forwarding:
 
         A replica that does not lead, or is about to hand over, stays silent. The origin then asks the next leader.
 
-        A batch that names another origin is ignored. If B forwarded one under C's number 7, C's own batch 7 would later
-        pass for a copy of it, and never take effect.
+        A batch whose origin is not the sender is ignored. Say that B forwarded a batch named as C's number 7. C's real
+        batch 7 would later be taken for a duplicate, and never take effect.
         """
         batch = message.payload
         if batch.name.origin != self.state.origins[peer]:
@@ -154,9 +156,10 @@ class Forwarding:
             self._again(lambda own: True)
 
     def tick(self) -> None:
-        """Send the batches that were never sent, and those that are undecided after an election timeout, with back-off.
+        """Send the batches that were never sent, and resend those that are still undecided after a wait.
 
-        A leader does not acknowledge a Forward. So only this wait repairs a loss on a link that stays up.
+        The wait is an election timeout, with back-off. A leader does not acknowledge a Forward, so only this resending
+        repairs a loss on a link that stays up.
         """
         if self.open:
             now_us = self.state.now.mono_us
@@ -174,8 +177,8 @@ class Forwarding:
         """Return the monotonic time at which a batch is sent again.
 
         Links keep order. Say that batches 1 to 50 were sent at once over a slow link, and 20 has just been decided.
-        Then 50 is queued and not lost, and a copy would only lengthen the queue. So its wait begins again with each
-        such decision.
+        Then 50 is queued and not lost, and a copy would only lengthen the queue. So a batch's wait begins again
+        whenever a batch is decided that was sent no later than it.
         """
         if own.sent_us is None:
             return 0

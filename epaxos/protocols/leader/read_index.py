@@ -23,8 +23,8 @@ from epaxos.protocols.leader.member import Member
 from epaxos.protocols.leader.messages import ReadIndex, ReadIndexOK
 
 ROUNDS_MAX: Final = 8
-"""The most rounds in flight for reads. If it is too small, a read waits for a round to end before its own round begins.
-If it is too large, nearly every read has heartbeats of its own."""
+"""The most rounds of heartbeats that may be in flight to confirm reads. If it is too small, a read waits for a round to
+end before its own round begins. If it is too large, nearly every read has heartbeats of its own."""
 
 
 class _Round(NamedTuple):
@@ -77,8 +77,9 @@ class Reads:
     def leader_known(self) -> None:
         """Ask the new leader for an index for every open read.
 
-        The rounds of earlier terms are dropped. Each term numbers its rounds anew, so the replies to round 5 of this
-        term would confirm the index that round 5 of an earlier term had noted, and a read would miss all writes since.
+        The rounds of earlier terms are dropped. Each term numbers its rounds of heartbeats anew. If round 5 of an
+        earlier term were kept, the replies to round 5 of this term would confirm its old commit index. A read would
+        then miss all writes since.
         """
         self._waiting = []
         self._rounds = deque()
@@ -90,7 +91,10 @@ class Reads:
             self._ask(list(self.open))
 
     def tick(self) -> None:
-        """Ask again for reads that were not answered in two round trips: one to the leader, and one for its round."""
+        """Ask again for reads that have had no answer for two round trips.
+
+        An answer takes one round trip to the leader, and another in which a quorum confirms that leader.
+        """
         if not self.state.is_leader:
             overdue_us = self.state.now.mono_us - 2 * self.state.round_trip_us()
             self._ask([name for name, asked_us in self.open.items() if asked_us <= overdue_us])

@@ -1,14 +1,14 @@
 """Followers replace a leader whose links are slow or full, if they have prompt links to each other.
 
-Such a leader is still heard, so no election timeout ends. Nor can it hand over: it does not know the links between its
-followers, and its request would wait in the same queues. So a follower *shuns* it: it holds back all events of that
-link, and campaigns as if the link had broken. That is safe, since a network may delay any message. The follower takes
-the held events as soon as it knows another leader, or else after a few election timeouts. So the leader need not send
-any of them again.
+Such a leader is still heard, so no election timeout ends. Nor can the leader hand over: it does not know the links
+between its followers, and its request would wait in the same queues. So a follower *shuns* the leader: the follower
+holds back all events of their link, and campaigns as if the link had broken. That is safe, since a network may delay
+any message. The follower takes the held events as soon as it knows another leader, or else after a few election
+timeouts. So the leader need not send any of them again.
 
-An idle link looks prompt, but may be as narrow as the leader's. An election would then only send a burst once more. So
-each attempt begins with *padding*: the follower sends useless bytes to the other followers, and goes on only if its
-pings to them stay prompt.
+An idle link between followers looks prompt, but may have as little bandwidth as the leader's. An election would then
+gain nothing, and the burst of writes that fills the leader's link would be sent once more. So each attempt begins with
+*padding*: the follower sends useless bytes to the other followers, and goes on only if its pings to them stay prompt.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ the burst is sent again. If it is too large, clients wait longer."""
 DOUBLINGS_MAX: Final = 3
 """Each attempt to replace a leader doubles `PATIENCE_US` for the next attempt, at most this many times."""
 MEMORY_US: Final = 600_000_000
-"""How long an attempt is remembered for that doubling, and how long a replaced leader is not preferred."""
+"""How long an attempt to replace a leader keeps `PATIENCE_US` doubled. A preferred replica that was replaced also gets
+no hand-over for this long."""
 WATCH_US: Final = 3_000_000
 """How long a follower watches its pings after it has sent padding. No ping may take more than half of this time."""
 PADDED_US: Final = 4_000_000
-"""The padding has as many bytes as the slow leader sends in this time. So a link passes the test if it is about twice
-as wide as the leader's."""
+"""The padding has as many bytes as the slow leader sends in this time. So pings stay prompt on a link that has about
+twice the bandwidth of the leader's."""
 PADDING: Final = Padding(data=bytes(1 << 13))
 """One message of padding. It is smaller than `outbox.LARGE_BYTES`, or the link would drop all copies but one."""
 SHUN_TIMEOUTS: Final = 4
@@ -55,10 +56,10 @@ class SlowLeader:
         self.sending_us = -NEVER
         """The monotonic time at which the leader's link was last seen to be full."""
         self._leader: ReplicaId | None = None
-        """The last known leader. A full link may break now and then, so `_slow_us` for that leader outlasts its
-        term."""
+        """The last known leader. `_slow_us` is kept until another replica leads, even across terms, since a full link
+        may break now and then."""
         self._slow_us = 0
-        """The time for which that leader was slow, less the time for which it was not."""
+        """The time for which `_leader` was slow, minus the time for which it was prompt. It is never below 0."""
         self._sampled_us = 0
         self._prompt_us = 0
         """The monotonic time at which `_slow_us` was last 0."""
@@ -72,7 +73,7 @@ class SlowLeader:
         self._was_linked = False
 
     def sample(self) -> None:
-        """Judge whether the leader is slow, and move an attempt to replace it on.
+        """Judge whether the leader is slow, and take the next step towards replacing it.
 
         Each pong calls this. That is often enough: without pongs there is no quorum that could replace the leader.
         """
@@ -80,7 +81,8 @@ class SlowLeader:
         now_us = state.now.mono_us
         passed_us = min(now_us - self._sampled_us, 2 * PING_US)
         self._sampled_us = now_us
-        # Without padding, every link would seem wide enough.
+        # An older cluster version has no `Padding`, and without that test every link would seem to have enough
+        # bandwidth.
         if self.held or state.now.version < Padding.since:
             return
         if self.is_replaced():
@@ -120,8 +122,8 @@ class SlowLeader:
     def _is_slow(self) -> bool:
         """True if the leader's link delays this replica far more than the links to an election quorum would.
 
-        Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong, so for that
-        direction the wait for a commit counts, less the time that the disks explain.
+        Pings show a long route, and a queue towards the leader. A queue from the leader delays no pong. So that
+        direction is measured by the wait for a commit, minus the time that the disks may have taken.
         """
         state = self.state
         now_us = state.now.mono_us
@@ -159,8 +161,8 @@ class SlowLeader:
         self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
         state.forget_rtt(leader)
         self.elect.peer_down(leader)
-        # Bound the attempt. A second slow link would stretch it to minutes, and if it fails, this replica serves nobody
-        # for that long.
+        # Limit how long the leader is shunned. A second slow link would stretch the election timeout to minutes. If no
+        # other leader were elected, this replica would serve nobody for that long.
         shun_us = min(SHUN_TIMEOUTS * state.election_us(), PATIENCE_US)
         state.effects.append(SetTimer(timer=SHUN, at_us=state.now.mono_us + shun_us))
 

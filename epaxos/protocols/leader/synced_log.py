@@ -37,7 +37,7 @@ class History(BallotMember):
         self.synced = load_number(log, SYNCED_KEY)
         """The last term that this replica was synced with. It is saved under `SYNCED_KEY`."""
         self._report_us = 0
-        """The monotonic time before which no entry causes a further report of a gap."""
+        """The earliest monotonic time at which an entry that arrives after a gap may cause another gap report."""
 
     @property
     def is_synced(self) -> bool:
@@ -50,11 +50,11 @@ class History(BallotMember):
         """The key by which logs are compared."""
 
     def may_report_gap(self) -> bool:
-        """Return True at most once in a heartbeat interval. The caller then reports the gap before an entry.
+        """Return whether to tell the leader that an entry arrived after a gap: at most once in a heartbeat interval.
 
-        Say that 6 to 50 overtake entry 5. If each of them caused a request for entry 5, late requests would make the
-        leader send all 46 again and again. If only the first did, the leader would hear nothing while they cross a slow
-        link, and resign.
+        Say that entries 6 to 50 overtake entry 5. If each of them caused a request for entry 5, late requests would
+        make the leader send all 46 again and again. If only the first did, the leader would hear nothing while they
+        cross a slow link, and resign.
         """
         if self.now.mono_us < self._report_us:
             return False
@@ -70,7 +70,7 @@ class History(BallotMember):
             self.note("suffix_dropped", f"{len(dropped)} entries behind {last}")
 
     def save_synced(self) -> None:
-        """Record that the log is that of this term. Saves are durable in order, so the entries are on disk first.
+        """Save that this replica has the log of this term's leader. Saves are ordered, so the log is on disk first.
 
         Say that C leads term 3 with entries up to 9, and B has those up to 5. If B saved "synced with 3" first and
         crashed, its short log would rank above A's, which has all nine from term 1. B could lead next, and A would drop

@@ -56,7 +56,7 @@ class LeaderView(View, abc.ABC):
 
     @abc.abstractmethod
     def promises(self, state: Member, words: Words) -> str:
-        """Return the term, and what is saved with it."""
+        """Return, as text, the term and what is saved with it, such as the vote in Raft."""
 
     @abc.abstractmethod
     def stored_promises(self, log: LogView, words: Words) -> str:

@@ -4,9 +4,9 @@ An acceptor *promises* to vote in no lower ballot, and *reports* its last vote i
 once a commit quorum has voted for it in one ballot. Every election quorum includes one of those voters.
 
 The proposer's own acceptor promises last. So a replica that is cut off raises no promise, and does not preempt the
-leader when it returns. A ballot reaches phase 2 only after that promise is durable, hence in one incarnation only. Say
-that A proposes x for slot 9, forgets its ballot in a crash, and proposes y there in the same ballot. The next proposer
-would find two values under one ballot, and could not tell which one may be chosen.
+leader when it returns. A ballot reaches phase 2 only after that promise is durable, so a restarted proposer never uses
+it again. Say that A proposes x for slot 9, forgets its ballot in a crash, and proposes y there in the same ballot. The
+next proposer would find two values under one ballot, and could not tell which one may be chosen.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class _Report:
     next: int
     """The first slot that is not reported yet, or 0 if the report is complete."""
     early: dict[int, tuple[int, bool]] = field(default_factory=dict)
-    """The messages that overtook earlier ones, by `Promise.first`. Each value is the report's `next` after that
-    message, and whether the message `pauses`."""
+    """The messages that overtook earlier ones, by `Promise.first`. Each value is a pair: what `next` becomes after that
+    message, and the message's `pauses`."""
     is_flowing: bool = False
     """True if the report has grown since the last request."""
 
@@ -60,8 +60,8 @@ class Elect(BallotElection):
         """The progress of each acceptor's report in the current campaign."""
         self._decrees = defaultdict[int, Decree](Decree)
         self._reported = 0
-        """How often the reports of this campaign have grown, by a Promise or a part of one. It is sent as
-        `Prepare.heard`."""
+        """A count of this campaign's progress: it rises whenever a Promise, or a part of a large one, arrives. It is
+        sent as `Prepare.heard`."""
         self._progress = 0, 0
         """At the acceptor: the highest (`ballot`, `heard`) of any Prepare that it has promised."""
 
@@ -136,7 +136,7 @@ class Elect(BallotElection):
             self._go_on()
 
     def _go_on(self) -> None:
-        """Give the campaign a new timeout. The next Prepare does the same at the acceptors.
+        """Restart the campaign's timeout. The next Prepare restarts the election timeouts of the acceptors too.
 
         Otherwise a report that takes longer than one timeout would fail every campaign.
         """
@@ -176,9 +176,9 @@ class Elect(BallotElection):
 
         A leader tries again at once. Say that A has beaten C in an election, but D still has C's higher ballot as its
         promise, and refuses A. A's followers ignore other proposers, so a pause would only leave the clients waiting. A
-        does so twice in a row only if a quorum has answered it in between (`confirmed`), or two such leaders could
-        preempt each other for ever. A leader that hands over (not `accepting`) would preempt its successor, so it backs
-        off.
+        retries at once a second time only if a quorum has answered it since the first retry (`confirmed`). Otherwise
+        two such leaders could preempt each other for ever. A leader that hands over (not `accepting`) would preempt its
+        successor, so it backs off.
         """
         state = self.state
         if state.role is Role.FOLLOWER or message.ballot <= max(self._ballot, state.term):
@@ -204,8 +204,8 @@ class Elect(BallotElection):
         If this replica campaigns with a higher ballot, it answers with its own Prepare, so that the peer gives way.
 
         While a leader is heard, a Prepare is ignored. Otherwise one replica with a broken link could depose a leader
-        that works. The exceptions are a higher ballot that the leader has asked for (`transfer`), and a higher ballot
-        of the leader itself, which has then ceased to lead.
+        that works. There are two exceptions, both for a higher ballot. The leader may have asked the proposer to take
+        over (`transfer`). Or the proposer is the leader itself, which has then ceased to lead.
         """
         state = self.state
         ballot = message.ballot
@@ -244,8 +244,8 @@ class Elect(BallotElection):
         ballot = message.ballot
         first = message.first
         self.follow(ballot)
-        # Only progress puts off this replica's campaign. A proposer that hears no answers would otherwise put it off
-        # for ever.
+        # Restart the election timeout only if the proposer has made progress. Otherwise a proposer that hears no
+        # answers would keep this replica from campaigning for ever.
         if (ballot, message.heard) > self._progress:
             self._progress = ballot, message.heard
             self._rest()
@@ -255,8 +255,8 @@ class Elect(BallotElection):
         except SpoiledRecord:
             # A vote is damaged on this disk. Leaving it out would show a gap, so the report stays incomplete (DR3).
             # This replica can still lead, since its own phase 1 reads no slot that it has executed. But as a leader it
-            # could not send the damaged value to any acceptor. So it waits half a timeout, in which the proposer may
-            # win with the reports of others.
+            # could not send the damaged value to any acceptor. So it waits half a timeout before it campaigns. In that
+            # time the proposer may win with the reports of others.
             self._shorten_timeout(self.state.election_us() // 2)
 
     def _report(self, peer: ReplicaId, ballot: int, first: int) -> None:

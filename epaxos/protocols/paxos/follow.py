@@ -36,9 +36,10 @@ class Follow:
         self._answer(peer, slot, message.round)
 
     def on_chosen(self, peer: ReplicaId, message: Chosen) -> None:
-        """Decide the chosen slots, and ask for slots whose Accept was lost, since the leader repeats none unasked.
+        """Decide the chosen slots, and ask for slots whose Accept was lost. The leader resends only on request.
 
-        Round 0 only announces a commit. A heartbeat has a round, and its answer shows that the leader still leads.
+        A message with round 0 only announces a commit. With any other round it is a heartbeat, whose answer shows the
+        leader that it still leads.
         """
         state = self.state
         self._learn(message.commit)
@@ -51,7 +52,8 @@ class Follow:
         """Decide chosen slots, as far as the votes here are of the leader's ballot.
 
         Say that this replica voted for A's x in slot 9. The next leader C has chosen y there, and its Accept was lost.
-        When C says that slot 9 is chosen, this replica alone would execute x.
+        C then says that slot 9 is chosen. If the old vote counted, this replica would execute x while the others
+        execute y.
         """
         self.state.commit_upto(min(commit, self.state.log.matched))
 

@@ -27,9 +27,9 @@ class Lead(BallotLeadership):
         votes."""
 
     def _take_over(self) -> None:
-        """Propose the slots that phase 1 has found to all acceptors, since their votes of earlier ballots do not count.
+        """Send all acceptors the values that phase 1 has found, since their votes of earlier ballots do not count.
 
-        The heartbeat names the new leader even if there is no such slot. Acceptors hold their batches until they know
+        The heartbeat names the new leader even if there is no such value. Acceptors hold their batches until they know
         the leader.
         """
         state = self.state
@@ -41,9 +41,9 @@ class Lead(BallotLeadership):
             self._pump(peer)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
-        """Send Accept, or Chosen without an entry.
+        """Send an Accept with the entry, or a Chosen if there is no entry.
 
-        A chosen value is safe in this ballot too, so an acceptor also catches up by Accept.
+        A lagging acceptor gets chosen values by Accept as well, since it is safe to propose them again in this ballot.
         """
         state = self.state
         if entry is None:
@@ -56,8 +56,8 @@ class Lead(BallotLeadership):
         """Count votes of this ballot.
 
         A vote after a gap counts for its own slot only. Say that the Accept for slot 8 is lost, and B votes in slot 9.
-        `Progress.match` means "all slots up to here", so with 9 in it the leader would decide slot 8, for which only it
-        has voted.
+        `Progress.match` means "all slots up to here". If it became 9, the leader would decide slot 8, although B has
+        not voted there.
         """
         progress = self._on_reply(peer, message.round)
         if message.slot <= message.upto:
@@ -68,7 +68,7 @@ class Lead(BallotLeadership):
         self._pump(peer)  # the vote may have made room for more slots in flight
 
     def _committable(self) -> int:
-        """Extend the slots that a quorum has without a gap by each next slot that has a quorum of its own.
+        """Return the slot up to which all are chosen. Each slot may be chosen by a different quorum.
 
         Say that B has voted only in slot 1, and C only in slot 2. With the leader's votes both are chosen, and slot 2
         need not wait until a lost Accept is repeated.

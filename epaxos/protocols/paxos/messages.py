@@ -8,8 +8,11 @@ from epaxos.messages import BALLOT, BOOL, NUMBER, PAYLOAD, SLOT, Message, messag
 
 @message(64)
 class Prepare(Message):
-    """Phase 1a, proposer to all: promise `ballot` for all slots, and report votes from slot `first` on, or none for 0.
-    `heard` counts the reports so far, as a sign of progress. `transfer` says that the leader asked for this ballot."""
+    """Phase 1a, proposer to all: promise `ballot` for all slots, and report votes from slot `first` on.
+
+    If `first` is 0, no votes are wanted. `heard` counts the reports so far, as a sign of progress. `transfer` says that
+    the leader asked for this ballot.
+    """
 
     ballot: int = wire(BALLOT)
     first: int = wire(SLOT)
@@ -53,7 +56,7 @@ class Accept(Message):
 
 @message(68)
 class Accepted(Message):
-    """Phase 2b, acceptor to leader: the acceptor's disk has the leader's payloads in `slot`, and up to `upto`."""
+    """Phase 2b, acceptor to leader: the leader's payloads are on disk in `slot`, and in all slots up to `upto`."""
 
     ballot: int = wire(BALLOT)
     slot: int = wire(SLOT)

@@ -50,7 +50,7 @@ class Paxos(LeaderProtocol):
         return text
 
     def status(self) -> Mapping[str, object]:
-        """Return the status. `known` leaves out votes of lower ballots, which stay stored until they are replaced."""
+        """Return the status. Its field `known` omits votes of lower ballots, which stay stored until replaced."""
         state = self.state
         sizes = {"commit_quorum": state.quorum, "election_quorum": state.election_quorum}
         return {**super().status(), "known": state.log.matched, **sizes}

@@ -40,7 +40,7 @@ class Slots(Entries):
         return 0
 
     def contradicting(self, base: Base) -> range:
-        """Return no slots.
+        """Return an empty range: installing a snapshot drops no vote.
 
         A vote after a snapshot does not depend on the slots before it, and may be for a chosen value.
         """
@@ -63,7 +63,7 @@ class Slots(Entries):
             self.matched += 1
 
     def rematch(self, commit: int, ballot: Ballot) -> None:
-        """Count only chosen slots and the votes of this ballot.
+        """Recompute `matched` from the slots chosen up to `commit` and the votes of `ballot` only.
 
         Say that this replica voted for A's x in slot 9, and has now promised C, which proposes y there. If the old vote
         still counted, this replica would acknowledge slot 9 as a copy of y, and execute x in its place.

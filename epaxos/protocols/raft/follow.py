@@ -14,10 +14,11 @@ from epaxos.protocols.raft.state import State
 def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     """Handle an entry or a heartbeat from the leader of this term.
 
-    An entry is taken only after the leader's predecessor, so the acknowledgement vouches for the whole log up to it. An
-    entry of another term at its index is replaced, or this replica would acknowledge one batch and execute another. An
-    entry of the same term stays, with all later entries. Say that entries 8 and 9 are acknowledged, and a late copy of
-    8 arrives. Cutting the log there would drop 9, which the leader has counted.
+    A new entry is taken only if the entry before it matches the leader's. So the acknowledgement covers the whole log
+    up to the new entry. If this log has an entry of another term at that index, it is replaced. Otherwise this replica
+    would acknowledge one batch and execute another. An entry of the same term stays, with all later entries. Say that
+    entries 8 and 9 are acknowledged, and a late copy of 8 arrives. Cutting the log there would drop 9, which the leader
+    has counted.
 
     The acknowledgement waits for the disk (`after=NEWEST`), also for a duplicate of an entry that is still being
     written. Say that the leader A counted B's copy and replied to its client, and a power cut took that copy. B and C
@@ -35,7 +36,8 @@ def on_append(state: State, peer: ReplicaId, message: AppendEntries) -> None:
     # Commit only as far as this message has shown the logs to be equal. Say that it matches entry 7 and reports the
     # commit index 9. Entries 8 and 9 here may be left from a deposed leader, and must not execute.
     state.commit_upto(min(message.commit, index))
-    # Round 0 only announces a commit. A heartbeat has a round, and its answer shows that the leader is still followed.
+    # Answer entries and heartbeats. The answer to a heartbeat shows the leader that it is still followed. A message
+    # with no entry and round 0 only announces a commit, and needs no answer.
     if message.payload is not None or message.round:
         state.send((peer,), _answer(state, message, ok=True, index=index))
 

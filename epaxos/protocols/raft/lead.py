@@ -26,7 +26,7 @@ class Lead(Leadership):
     state: State
 
     def _take_over(self) -> None:
-        """Append an entry of the new term: it commits what earlier terms left (3.6.2)."""
+        """Append a NOP in the new term. Its commit also commits the entries left from earlier terms (3.6.2)."""
         self._append(NOP)
 
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
@@ -55,7 +55,9 @@ class Lead(Leadership):
         self._pump(peer)
 
     def _refused(self, peer: ReplicaId, progress: Progress, message: AppendOK) -> None:
-        """Go back to where the two logs can agree, and by at least one entry, so that the search ends.
+        """Move `progress.next` back to where the logs may agree.
+
+        It moves by at least one entry, so that the search for that point ends.
 
         Say that entry 5 is lost, and the follower refuses 6 to 50 in turn. Only the first refusal starts a search, and
         after that only a refusal of the entry that the search names counts. Otherwise each refusal would start the
@@ -64,7 +66,8 @@ class Lead(Leadership):
         """
         log = self.state.log
         if log.holds(message.hint, message.hint_term):
-            # The same index and term, so the logs are equal up to here. The answer waited for the follower's disk.
+            # Both logs have the same term at `hint`, so they are equal up to there. The refusal waited for the
+            # follower's disk, so it counts as an acknowledgement of those entries.
             progress.acknowledged(message.hint, self.state.now.mono_us)
         # The follower is known to have the log up to `held`, or else it gets a snapshot for the compacted part.
         held = max(progress.match, log.base)

@@ -37,8 +37,8 @@ class Vote(Message):
 
 @message(34)
 class AppendEntries(Message):
-    """Leader to follower: the entry after the one named, and the commit index. Without a payload it is a heartbeat or
-    a new commit index. `round` 0 asks for no answer except a refusal."""
+    """Leader to follower: the entry after `prev_index`, and the commit index. Without a payload the message is a
+    heartbeat, or announces a new commit index. `round` 0 asks for no answer except a refusal."""
 
     term: int = wire(TERM)
     prev_index: int = wire(SLOT)

@@ -85,10 +85,10 @@ class Elect(BallotElection):
     # -- leaving a view
 
     def campaign(self, *, is_invited: bool) -> None:
-        """Want the next view whose primary has a link to this replica. The views before it would only time out.
+        """Ask for the next view whose primary has a link to this replica. The views before it would only time out.
 
         A replica that the primary has invited to take over begins its own view at once. The others still hear the
-        primary, so no majority would want it.
+        primary, so no majority would ask for that view.
         """
         state = self.state
         if is_invited:
@@ -110,7 +110,8 @@ class Elect(BallotElection):
         Otherwise one replica with a broken link could depose a primary that works. A primary that asks for a later view
         has resigned, and no longer counts as alive (`_on_campaign`).
 
-        A majority must want the same view. So the highest one wins, and a peer that wants a lower one is told of it.
+        A majority must want the same view. So the highest wanted view wins, and this replica names that view to a peer
+        that wants a lower one.
         """
         if message.view > self.state.term:
             self._on_campaign(peer)
@@ -161,11 +162,11 @@ class Elect(BallotElection):
     # -- the new primary
 
     def on_do_view_change(self, peer: ReplicaId, message: DoViewChange) -> None:
-        """Choose, among the logs of a majority, the longest of those with the latest normal view.
+        """Once a majority has described its logs, choose the best: by the latest normal view, and then by length.
 
-        A majority includes a replica with every committed operation. Length alone does not find it. Say that A appended
-        operations 5 to 9 in view 1 and sent none, and that B and C committed another operation 5 in view 2. A's log is
-        the longest, and lacks that write.
+        A majority includes a replica with every committed operation. The longest log need not be that replica's. Say
+        that A appended operations 5 to 9 in view 1 and sent none, and that B and C committed another operation 5 in
+        view 2. A's log is the longest, and lacks that write.
         """
         state = self.state
         self._join(message.view)
@@ -179,11 +180,11 @@ class Elect(BallotElection):
             self._fetch()
 
     def _fetch(self) -> None:
-        """Ask for the rest of the best log, or wait for the disk if it is complete.
+        """Ask for the rest of the best log. If this replica has all of that log, wait until it is on disk.
 
         Say that the best log ends at 9, and this one at 5. If the view started now, operations 6 to 9, which may be
         acknowledged writes, would be replaced by new batches. The view starts once the save that makes this replica
-        normal (`is_synced`) is durable, so that a restart cannot lead it a second time.
+        normal (`is_synced`) is durable, so that this replica cannot lead the same view again after a restart.
         """
         state = self.state
         assert self._source is not None

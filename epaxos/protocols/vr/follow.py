@@ -45,7 +45,7 @@ class Follow:
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
         """Handle a heartbeat, whose answer shows that the primary is still followed, or a new commit number (round 0).
 
-        Either is answered if it shows a gap, since the primary repeats no operation unasked.
+        In both cases, ask for any operation that was sent and is missing here. The primary resends only on request.
         """
         self._learn(message.commit)
         if message.round or message.sent > self.state.matched:
@@ -54,8 +54,8 @@ class Follow:
     def _learn(self, commit: int) -> None:
         """Commit as far as the log is known to be the primary's.
 
-        Say that the old primary left x here as operation 9, and the new one has committed y there. When the commit
-        number 9 arrives before y does, this replica alone would execute x.
+        Say that the old primary left x here as operation 9, and the new one has committed y there. The commit number 9
+        may arrive before y does. Without this limit, this replica would execute x while the others execute y.
         """
         self.state.commit_upto(min(commit, self.state.matched))
 

@@ -28,7 +28,8 @@ class Lead(HistoryLeadership):
         """Send StartView, which names the last operation of the log with which the view began.
 
         If that operation is compacted, its view is no longer known, and the last compacted operation is named instead.
-        That one is committed and later, so a backup that has it has the earlier one too.
+        The last compacted operation is committed and comes later in the log, so a backup that has it also has the whole
+        log with which the view began.
         """
         state = self.state
         if peers:
@@ -38,7 +39,8 @@ class Lead(HistoryLeadership):
     def _transmit(self, peers: tuple[ReplicaId, ...], prev: int, entry: Entry | None, round_: int) -> None:
         """Send an operation, or else the commit number.
 
-        An operation of an earlier view goes as NewState, which names that view. Backups compare their logs by it.
+        An operation of an earlier view goes as NewState, which names that view. Backups need the view to tell whether
+        they have the same operation already.
         """
         view = self.state.term
         commit = self.state.commit

@@ -35,14 +35,14 @@ class State(History):
     def start(self, executed: int) -> None:
         """Start, and set how far the log is known to match the view's.
 
-        A replica that was normal in its view has only that view's log. Any other replica is sure only of the operations
+        If the replica was normal in its view, its whole log matches. Any other replica is sure only of the operations
         that it has executed.
         """
         super().start(executed)
         self.matched = self.log.last if self.is_synced else executed
 
     def enter(self, term: int) -> None:
-        """Move to a later view. Of that view's log, only the committed operations are known to be here."""
+        """Move to a later view. Only the committed operations here are known to match the log of that view."""
         super().enter(term)
         self.matched = self.commit
         self.goal = None
@@ -74,9 +74,9 @@ class State(History):
         """Once the log has reached `goal`, drop the entries after `matched`, and save this view as normal.
 
         A view change prefers the latest normal view, and then the longest log. Say that the view began with operations
-        up to 9. If this replica were normal with only 5, it would win against a full log of an earlier view, and 6 to 9
-        would be lost. If it kept its operations 10 to 12 of an earlier view, it would win against a log in which this
-        view has committed another 10.
+        up to 9. If this replica became normal with operations up to 5 only, its log would win against a full log of an
+        earlier view, and 6 to 9 would be lost. Or say that it kept its operations 10 to 12 of an earlier view. Its
+        longer log would then win against a log in which this view has committed another operation 10.
         """
         if not self.is_synced and self.goal is not None and self.matched >= self.goal:
             self.cut(self.matched)

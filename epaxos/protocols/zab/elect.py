@@ -6,8 +6,8 @@ has.
 
 A replica without a leader is *looking*. It passes on the best vote that it has heard: the highest current epoch, then
 the highest zxid. Each timeout begins a new *round* of votes. A vote is not saved, and promises nothing. Safety rests on
-*discovery*, in which the winner is the candidate: a majority accepts its new epoch, and shows that it has no better
-history. So no history ever travels to the leader.
+the next phase, *discovery*, in which the winner of the votes is the candidate. A majority must accept the candidate's
+new epoch, and report histories that are no better than the candidate's. So no history ever travels to the leader.
 """
 
 from __future__ import annotations
@@ -86,17 +86,17 @@ class Elect(BallotElection):
         self._ask_all()
 
     def on_notification(self, peer: ReplicaId, message: Notification) -> None:
-        """Adopt a better vote or a later round, and answer a worse vote with this replica's, so that all come to agree.
+        """Adopt a better vote or a later round. Answer a worse vote with this replica's own, so that all come to agree.
 
         Votes are ignored while a leader is heard, or one replica with a broken link could depose a leader that works.
         A candidate ignores them too, since late ones would end its discovery.
 
-        A dead replica may have the best history. So in each round a replica starts from its own vote, and a replica
-        that begins to look takes a round in which it has not voted yet.
+        A dead replica may have the best history, and votes for it must not live on. So in each round a replica starts
+        from a vote for itself. A replica that joins an election uses a round in which it has not voted yet.
         """
         state = self.state
-        # A leader that votes has resigned, and no longer counts as heard. A delayed vote from before it led has an
-        # earlier current epoch, and is no sign of a resignation.
+        # A leader that votes has resigned, and no longer counts as heard. But a delayed vote from before it led shows
+        # no resignation. Such a vote has a `current` below this term.
         if message.current >= state.term:
             self._on_campaign(peer)
         if self._leader_is_alive() or state.role is Role.CANDIDATE:
@@ -145,8 +145,9 @@ class Elect(BallotElection):
         The report waits for the epoch to be durable. Say that B reports its history to C, and forgets the epoch in a
         power cut. B could then help the old leader A to commit a write that C's history lacks.
 
-        The candidate counts as a leader that is heard, so that no new election disturbs its discovery. A leader repeats
-        NewEpoch until it has a report, so a known leader of the same epoch is kept.
+        The candidate counts as a leader that is heard, so that no new election disturbs its discovery. An elected
+        leader also repeats NewEpoch until it has a report. So if the epoch is unchanged, this replica keeps the leader
+        that it knows.
         """
         state = self.state
         if message.epoch < state.term:
@@ -166,10 +167,10 @@ class Elect(BallotElection):
     def _count(self) -> None:
         """Make this replica's history the initial history of the epoch, if it is the best among a majority.
 
-        A majority includes a replica with every committed transaction. The votes do not show that this history has
-        them. Say that B votes for C, and then still acknowledges a write of the old leader A, which replies to its
-        client. If B counted now, C would lead and tell B to truncate that write. So a follower with a better history
-        does not count.
+        A majority includes a replica with every committed transaction. Winning the votes does not prove that this
+        replica's history has them all. Say that B votes for C, and then still acknowledges a write of the old leader A,
+        which replies to its client. If B counted now, C would lead and tell B to truncate that write. So a follower
+        with a better history does not count.
         """
         state = self.state
         behind = sum((each.current, each.zxid_epoch, each.counter) <= state.rank for each in state.reports.values())

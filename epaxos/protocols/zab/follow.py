@@ -4,9 +4,9 @@ An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the in
 its last zxid, and the leader replies with Diff if it has that entry, with Trunc if not, and with Snap if it has
 compacted it. Elections prefer the highest *current* epoch: the last one whose initial history a replica has.
 
-The follower saves the history, then its current epoch, and then acknowledges the new leader. With the epoch first, a
-crash leaves a short history that wins the next election (ZOOKEEPER-4643). With the acknowledgement first, the leader
-commits transactions that a crash can take from this disk (ZOOKEEPER-4646).
+The follower saves the history, then its current epoch, and then acknowledges the new leader. If it saved the epoch
+first, a crash could leave a short history that wins the next election (ZOOKEEPER-4643). If it acknowledged first, the
+leader would commit transactions that a crash can take from this disk (ZOOKEEPER-4646).
 
 Zab assumes FIFO connections, and synchronises again when one breaks. Here any message that does not fit the history
 causes a new synchronisation.
@@ -31,7 +31,7 @@ class Follow:
         self.state = state
 
     def on_diff(self, peer: ReplicaId, message: Diff) -> None:
-        """Accept proposals from now on, if the Diff names this history's last zxid. Acknowledge, or report again.
+        """Accept proposals from now on, if the Diff names this history's last zxid. Acknowledge, or report that zxid.
 
         Histories with a common zxid are equal up to it, so this one is a prefix of the leader's. A late Diff for
         another zxid says nothing about the entries after that one.
@@ -42,10 +42,10 @@ class Follow:
             self._ack(peer, 0)
 
     def on_trunc(self, peer: ReplicaId, message: Trunc) -> None:
-        """Drop the transactions that the leader certainly lacks, and report again.
+        """Drop the transactions that the leader certainly lacks, and report the new last zxid.
 
-        The message names the last zxid for which it is meant. Say that this replica has truncated to 5, and has since
-        acknowledged the proposals 6 to 9. A late copy of the Trunc must not drop those.
+        A Trunc applies only if this history still ends at the zxid that the message names. Say that this replica has
+        truncated to 5, and has since acknowledged the proposals 6 to 9. A late copy of the Trunc must not drop those.
         """
         state = self.state
         if (message.zxid_epoch, message.counter) == state.zxid:
@@ -53,7 +53,7 @@ class Follow:
         state.report(peer)
 
     def on_snap(self, peer: ReplicaId, message: Snap) -> None:
-        """Report again, so that the leader hears this replica. The engine fetches the snapshot by itself.
+        """Report the last zxid again, as a sign of life. The engine fetches the snapshot by itself.
 
         The first report after the fetch gets a Diff.
         """
@@ -82,7 +82,7 @@ class Follow:
     def on_commit(self, peer: ReplicaId, message: Commit) -> None:
         """Handle a heartbeat, whose answer shows that the leader is still followed, or a new commit counter (round 0).
 
-        `sent` reveals a lost proposal even if no other follows it.
+        `message.sent` reveals a lost proposal even if no later proposal arrives.
         """
         if self._has(peer, message.sent):
             self.state.commit_upto(min(message.commit, self.state.log.last))
@@ -92,9 +92,9 @@ class Follow:
     def _has(self, leader: ReplicaId, counter: int, *, is_entry: bool = False) -> bool:
         """Return whether the history is the leader's up to `counter`. If not, ask for a synchronisation.
 
-        Say that the old leader left x here as entry 9, and the new one has y there. Before the leader's Diff, this
-        replica would acknowledge entry 9 as a copy of y, and execute x. After a lost proposal it would acknowledge a
-        history with a gap.
+        Say that the old leader left x here as entry 9, and the new one has y there. If this replica did not wait for
+        the leader's Diff, it would acknowledge entry 9 as a copy of y, and execute x. If it did not check `counter`, a
+        lost proposal would make it acknowledge a history with a gap.
         """
         if self.state.is_prefix and counter <= self.state.log.last:
             return True

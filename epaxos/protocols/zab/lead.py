@@ -2,9 +2,9 @@
 
 An *epoch* is a term, a *history* is a log, and a *zxid* is the epoch and the index (`counter`) of an entry. A follower
 *reports* its last zxid. It gets the entries after that (Diff), is told to drop entries that the leader lacks (Trunc),
-or needs a snapshot (Snap). Until it acknowledges a Diff the leader is *searching* for the point where the histories
-agree, and sends it no proposals, which it would refuse. It is *synced* once it has the *initial history*, with which
-this epoch began.
+or needs a snapshot (Snap). Until the follower acknowledges a Diff, the leader is *searching* for the point where the
+histories agree. Meanwhile the leader sends no proposals, since the follower would refuse them. The *initial history* is
+the history with which this epoch began. A follower that has it is *synced*.
 
 Primary order: a leader proposes nothing before a majority has its initial history, which commits that history. Its own
 proposals then commit in the order of their counters. The engine keeps the commands of one client in FIFO order.
@@ -61,8 +61,9 @@ class Lead(HistoryLeadership):
     def on_ack_epoch(self, peer: ReplicaId, message: AckEpoch) -> None:
         """Synchronise a follower.
 
-        Say that proposal 5 is lost. Each heartbeat that is in flight makes the follower report 4 again. So equal
-        reports are ignored, and proposals wait for the answer to Diff. Otherwise each report would send them all anew.
+        Say that proposal 5 is lost. Each heartbeat that is in flight makes the follower report 4 again. So a repeated
+        report is ignored, and the proposals are resent only once the follower has answered the Diff. Otherwise every
+        report would make the leader send all proposals from 5 on once more.
 
         No proposal is in flight at a follower's first report. If that report fits the leader's history, the proposals
         follow at once, to save a round trip.
@@ -86,8 +87,8 @@ class Lead(HistoryLeadership):
         Diff needs the whole zxid to match. Say that the follower ends with x as entry 9 of epoch 1, and this history
         has y as entry 9 of epoch 2. If the counter were enough, the follower would keep x and execute it.
 
-        Trunc names the last entry here that is not after the follower's zxid, in counter or in epoch. If all such
-        entries are compacted, the leader cannot send what follows them, and the follower needs a snapshot.
+        Trunc names the leader's last entry whose counter and epoch are both at most those of the follower's zxid. If
+        all such entries are compacted, the leader cannot send what follows them, and the follower needs a snapshot.
         """
         state = self.state
         log = state.log

@@ -11,7 +11,10 @@ from epaxos.messages import BOOL, LANE, NUMBER, PAYLOAD, SLOT, TERM, Message, me
 
 @message(96)
 class Notification(Message):
-    """A looking replica to all: its vote in this round, with the current epoch and last zxid of `leader`."""
+    """A replica without a leader to all: it votes for `leader` in this round.
+
+    `current`, `zxid_epoch` and `counter` are the current epoch and the last zxid of `leader`.
+    """
 
     round: int = wire(NUMBER)
     current: int = wire(TERM)
@@ -25,7 +28,7 @@ class Notification(Message):
 class FollowerInfo(Message):
     """A replica to the winner of this round of elections: the sender's accepted epoch.
 
-    With round 0, it tells an outdated leader of that epoch instead.
+    With round 0, the message goes to an outdated leader instead, to tell it that a later epoch exists.
     """
 
     epoch: int = wire(TERM)

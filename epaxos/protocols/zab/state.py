@@ -16,8 +16,8 @@ class State(History):
     """The state of one Zab replica.
 
     Histories rank by the current epoch first. Say that A has x as entry 9 from epoch 1, and C has y there from epoch 2.
-    A leads epoch 3, and commits x with B, under its old zxid. By zxids alone C would win against B, and overwrite x.
-    Only B's current epoch, 3, shows that x is newer.
+    A leads epoch 3, and commits x with B's copy. The zxid of x still names epoch 1. By zxids alone C would win against
+    B, and overwrite x. Only B's current epoch, 3, shows that x is newer.
     """
 
     TERM = "epoch"
