@@ -193,8 +193,13 @@ class _Play:
                 await succeeds(self.operator.snapshot(fresh=True))
 
     async def watch(self) -> None:
+        """Count the seconds in which healthy sites are not ready. Reopen a replica that has fetched a snapshot."""
         while True:
             await trio.sleep(1)
+            for name in self.thin:
+                if isinstance(self.cluster.failures.get(name), epaxos.StateFetched):
+                    del self.cluster.failures[name]
+                    self.cluster.launch(name)
             for name in self.healthy:
                 self.not_ready_s[name] += not self.cluster.replicas[name].status()["ready"]
 
