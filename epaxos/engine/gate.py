@@ -156,8 +156,8 @@ class Gate:
     def flush(self, now_us: int, cursor: int, *, at_once: bool = False) -> WriteBatch | None:
         """Return the pending records as one write batch, or None if none is urgent and they may wait for a later sync.
 
-        `cursor` is the end of the log of executed commands, including these records. With `at_once`, even records that
-        are not urgent are returned now.
+        `cursor` is the position after the last executed command. It is durable once this write batch is. With
+        `at_once`, even records that are not urgent are returned now.
         """
         if not (self._urgent or at_once):
             if self.wake_us == NEVER:

@@ -31,7 +31,7 @@ class Window:
 
     def __init__(self, last: int) -> None:
         self.last = last
-        """The highest number that was taken."""
+        """The highest command number that a caller of the session has taken."""
         self.low_watermark = last
         self.named = 0
         """The highest number that a call has passed as `number`."""
