@@ -70,8 +70,9 @@ async def _begin(call, task_status):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("error", [KeyError("k"), epaxos.Rejected("busy"), epaxos.MachineError(), SystemExit(1)])
-async def test_read_raises_the_exception_of_its_function_without_a_retry(autojump_clock, cluster_text, error):
+@pytest.mark.parametrize("kind", [KeyError, epaxos.Rejected, epaxos.MachineError, SystemExit])
+async def test_read_raises_the_exception_of_its_function_without_a_retry(autojump_clock, cluster_text, kind):
+    error = kind("busy")  # as a parameter it would outlive the test, and its traceback would keep the replica
     async with running(small(cluster_text(1))) as cluster:
         ca = cluster.replicas["CA"]
         with pytest.raises(type(error)) as raised:

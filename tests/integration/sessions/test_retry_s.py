@@ -283,6 +283,20 @@ async def test_retry_s_opens_again_if_only_the_incarnation_has_closed(autojump_c
 
 
 @pytest.mark.trio
+async def test_retry_s_gives_up_at_a_running_replica_that_rejects_every_opening(autojump_clock, cluster, monkeypatch):
+    attempts = []
+
+    def reject(driver, submit):
+        attempts.append(submit)
+        assert len(attempts) < 10, "the opening spins"
+        submit.waiter.fail(0, 1, epaxos.Rejected("closed", "as at a replica without a vote"))
+
+    with monkeypatch.context() as patch, pytest.raises(epaxos.Rejected, match="without a vote"):
+        patch.setattr(Driver, "put", reject)
+        await cluster.replicas["CA"].propose(b"never", retry_s=60)
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(("limit", "sweep_from"), [(8, 500), (10_000, 4)])
 async def test_short_runs_end_only_the_private_sessions_of_earlier_runs_at_their_replica(
     autojump_clock, cluster_text, monkeypatch, limit, sweep_from
