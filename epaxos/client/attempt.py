@@ -41,6 +41,8 @@ class Attempt(Generic[T]):
             await self.wait_ended()
             run = self._latest
             if run is None or (run is earlier and (run.error is not None or not was_running)):
+                # A caller can be cancelled while it takes the lock. Its call would then begin after `abort`, and stay.
+                await trio.lowlevel.checkpoint_if_cancelled()
                 run = _Run(self._make)
                 self._spawn(run.run)
                 self._latest = run

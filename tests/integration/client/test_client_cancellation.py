@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from epaxos.client import Change, Client, ResponseError
+from epaxos.client.failover import HEAD_START_S
 from epaxos.errors import Rejected, Unknown
 from epaxos.runtime.clock import now_us
 from epaxos.testing.virtual.network import Wire, stream_pair
@@ -242,6 +244,62 @@ async def test_watcher_is_cancelled_at_every_step(autojump_clock, make_config, n
         assert not front.site.gateway.connections
         if not instrument.injected:
             break
+
+
+@pytest.mark.usefixtures("scripted")
+async def test_watch_that_ends_with_its_reader_leaves_no_connection(autojump_clock, make_config, nursery):
+    """`AsyncioClient` and `SyncClient` cancel the task that reads, and end the watch without waiting for that task."""
+
+    async def read(scope, changes):
+        with scope:
+            await anext(changes)
+
+    front = Front(nursery, "")
+    async with Client(make_config(1), connect=front.connect) as kv:
+        for step, seed in itertools.product(range(1, 5), range(4)):
+            draw_order_from(seed)
+            async with kv.watch() as changes:
+                scope = trio.CancelScope()
+                nursery.start_soon(read, scope, changes)
+                for _ in range(step):
+                    await trio.lowlevel.checkpoint()
+                scope.cancel()
+            await trio.sleep(0.1)
+            assert not front.site.gateway.connections
+
+
+async def test_client_is_closed_at_every_step_of_a_move_after_a_cancelled_pop(
+    autojump_clock, make_config, monkeypatch, nursery
+):
+    monkeypatch.setattr("epaxos.client.route.Route._shake_hands", AsyncMock())
+    config = make_config(2)
+    front = Front(nursery, "")
+    down = set()
+
+    async def connect(address):
+        if address in down:
+            raise ConnectionRefusedError
+        return await front.connect(address)
+
+    async def close_at(step, seed):
+        """Return False if the client had come to rest before that step."""
+        draw_order_from(seed)
+        down.clear()
+        async with Client(config, connect=connect, retry_ms=0) as kv:
+            with trio.move_on_after(0.1):
+                await kv.execute("BLPOP", "jobs", 0)
+            down.add(config.replicas[0].client)
+            await trio.sleep(HEAD_START_S)
+            with trio.move_on_after(0.1) as scope, at_step(step, scope.cancel) as instrument:
+                await trio.sleep_forever()
+        await trio.sleep(0.1)
+        assert not front.site.gateway.connections
+        return instrument.injected
+
+    for step in itertools.count(1):
+        if not all([await close_at(step, seed) for seed in range(3)]):
+            break
+    assert step > 10
 
 
 @pytest.mark.parametrize("fault", ["freeze", "cut_off"])
