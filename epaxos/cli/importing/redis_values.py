@@ -193,7 +193,7 @@ def _without_entries(reply: list[Any]) -> tuple[Stream, int]:
             group.see(_fields(consumer)[b"name"], 0)
         for id_, consumer, delivered_ms, deliveries, *_ in each[b"pending"]:
             if consumer not in group.consumers:
-                raise NotCopied("type")  # the store has no entry that is pending for nobody
+                raise NotCopied("type")  # in the store, every pending entry has a consumer
             group.deliver(stream_ids.parse(id_), Pending(consumer, delivered_ms, deliveries))
     return stream, said[b"length"]
 
