@@ -7,12 +7,13 @@ demo is one cell and `compare` is many. No process is left, whatever ends the ce
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import sub
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import trio
@@ -89,7 +90,11 @@ class Loaded(NamedTuple):
     busy_share: float | None
     """The share of this machine's CPU time that was used under the load."""
     replica_share: float | None
-    """The share of one CPU that the busiest server used."""
+    """The share of one CPU that the busiest server used, by trio's clock."""
+    loop_share: float | None = None
+    """The same for the busiest main thread of a server."""
+    queued_share: float | None = None
+    """The share of the real time for which the main thread of a server waited for a CPU, on average."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -308,8 +313,10 @@ async def run_schedule(
         target.check()
         progress(text)
 
+    pids = [target.pid(site) for site in (placement.voters if placement else plans)]
+
     def used_s() -> list[float]:
-        return [processors.used_s([target.pid(site)]) or 0.0 for site in (placement.voters if placement else plans)]
+        return [processors.used_s([pid]) or 0.0 for pid in pids]
 
     async with AsyncExitStack() as stack:
         places = []
@@ -329,12 +336,17 @@ async def run_schedule(
         nursery.start_soon(send, places, shape, start_s, checked, generator)
         await trio.sleep_until(start_s)
         spent, before_s = processors.spent(), used_s()
+        real_start_s = time.monotonic()
+        loops_before = {pid: processors.main_thread(pid) for pid in pids}
         await warmed()
         await trio.sleep_until(start_s + shape.duration_s)
         busy_share = processors.busy_share(spent, processors.spent())
         replica_share = max(map(sub, used_s(), before_s)) / (trio.current_time() - start_s)
+        loops = [processors.main_thread(pid).since(before) for pid, before in loops_before.items()]
+        loop_share = max(each.ran_s for each in loops) / (trio.current_time() - start_s)
+        queued_share = fmean(each.queued_s for each in loops) / (time.monotonic() - real_start_s)
     target.check()
-    return Loaded(tallies, busy_share, replica_share)
+    return Loaded(tallies, busy_share, replica_share, loop_share, queued_share)
 
 
 async def _opened(connect: open_loop.Connect, count: int, stack: AsyncExitStack) -> open_loop.Connect:

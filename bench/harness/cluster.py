@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from operator import ge
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 
@@ -37,7 +37,6 @@ from epaxos.security.certificates import client_context
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 
-    from epaxos.bench.harness.wan import Wan
     from epaxos.topology.lab import Lab
 
 STOP_WITHIN_S: Final = 5.0
@@ -59,6 +58,13 @@ class ClusterError(EpaxosError):
     """The cluster did not start, or a replica ended. The message has the end of that replica's log."""
 
 
+class Routes(Protocol):
+    """Links on the loopback, such as a `Wan`."""
+
+    async def route(self, source: str, target: str, port: int) -> int:
+        """Return a new port through which the site `source` reaches `port` at the site `target`."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterSpec:
     """The replicas to start, in the regions of a `lab` or on the loopback.
@@ -74,7 +80,7 @@ class ClusterSpec:
     """The keys whose commands the replicas count separately."""
     lab: Lab | None = None
     """A lab that has a region with the name of each replica."""
-    wan: Wan | None = None
+    wan: Routes | None = None
     """Links on the loopback, between sites that have the names of the replicas."""
     leader: str | None = None
     """The preferred leader, for a protocol that has one."""

@@ -16,7 +16,9 @@ from epaxos.topology.lab.lab import choose
 
 NAME: Final = "bench"
 """Of the lab."""
-NO_LAB: Final = ("none", "virtual")
+RELAY: Final = "relay"
+"""The back end of `--slow`."""
+NO_LAB: Final = ("none", "virtual", RELAY)
 
 
 def chosen(backend: str) -> str:
@@ -39,6 +41,7 @@ def in_words(backend: str) -> str:
         "virtual": "whole engines, simulated without processing time",
         "live": "an existing cluster on its own links",
         "none": "links delayed inside the replicas",
+        RELAY: "links delayed by a relay",
     }.get(backend, f"links by {backend}")
 
 
@@ -65,7 +68,7 @@ def choose_tcp(lab: Lab, *, is_clean: bool) -> str:
 
 @contextmanager
 def place(matrix: Matrix, backend: str) -> Iterator[Lab | None]:
-    """Run the lab of a back end for as long as the block lasts. Yields None for `none`. Raises LabError."""
+    """Run the lab of a back end for as long as the block lasts. Yields None if it has none. Raises LabError."""
     if backend in NO_LAB:
         yield None
         return

@@ -41,6 +41,31 @@ def busy_share(before: Spent | None, after: Spent | None) -> float | None:
     return (after.busy - before.busy) / (after.all - before.all)
 
 
+def allowed() -> list[int]:
+    """Return the processors on which this process may run. Only Linux tells."""
+    return sorted(os.sched_getaffinity(0))
+
+
+class MainThread(NamedTuple):
+    """How long the main thread of a process has run, and how long it has waited for a CPU."""
+
+    ran_s: float = 0.0
+    queued_s: float = 0.0
+
+    def since(self, before: MainThread) -> MainThread:
+        """Return the times since an earlier reading."""
+        return MainThread(self.ran_s - before.ran_s, self.queued_s - before.queued_s)
+
+
+def main_thread(pid: int) -> MainThread:
+    """Return the times up to now. They are 0 if the kernel does not tell."""
+    try:
+        ran_ns, queued_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text(encoding="ascii").split())
+    except (OSError, ValueError):
+        return MainThread()
+    return MainThread(ran_ns / 1e9, queued_ns / 1e9)
+
+
 def pin(pid: int, processors: Iterable[int]) -> None:
     """Let all threads of a process run on these processors only. Threads and processes that it starts do the same."""
     system.demand("pinning a process")

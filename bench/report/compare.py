@@ -62,7 +62,7 @@ def _finding(found: Findings) -> Iterator[str]:
         yield folded("Ratios, p99 and other loads", bullets(found.rankings()))
     else:
         yield paragraph(" ".join(found.rankings()), "finding")
-    yield from (paragraph(text, "caution") for text in [*found.outages(), *found.detours()])
+    yield from (paragraph(text, "caution") for text in [*found.outages(), *found.advice(), *found.detours()])
 
 
 def _wins_of_raft(found: Findings) -> Iterator[str]:

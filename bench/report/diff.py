@@ -12,6 +12,7 @@ import click
 from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.options import JSON, warn_unused
 from epaxos.bench.report.document import complete, differences, read
+from epaxos.bench.report.findings import cores, is_model
 from epaxos.bench.report.plain import Key, Result
 from epaxos.errors import ConfigError
 from epaxos.terminal.amount import NOT_NEGATIVE
@@ -97,6 +98,9 @@ def diff(old: Path, new: Path, least: float, as_json: bool) -> None:
         with complete(path, result):
             changes(result, result)
     rows = changes(*results)
-    for text in (*differences(results), *_other_settings(*results)):
+    models = [
+        f"{path} is a model of {cores(each)}." for path, each in zip((old, new), results, strict=True) if is_model(each)
+    ]
+    for text in (*models, *differences(results), *_other_settings(*results)):
         click.echo(f"epaxos: {text}", err=True)
     click.echo(json.dumps(rows) if as_json else as_table(rows, least / 100))

@@ -1,0 +1,120 @@
+"""`bench compare --slow`: its refusals, its library and its relay. A busy machine only adds time, so it fails none."""
+
+import json
+import subprocess
+import sys
+import time
+
+import pytest
+import trio
+
+from epaxos.bench.__main__ import bench
+from epaxos.bench.harness import processors
+from epaxos.bench.slow import hosts
+from epaxos.bench.slow.relay import open_relay
+from epaxos.errors import ConfigError
+from epaxos.runtime import system
+from epaxos.topology import Matrix
+
+pytestmark = pytest.mark.skipif(not system.IS_LINUX, reason="needs Linux")
+
+
+def compare(line):
+    bench.main(["compare", *line.split()], standalone_mode=False)
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("--etcd", "etcd .* cannot be slowed"),
+        ("--links loss=1%", "timers of TCP are not slowed"),
+        ("--links jitter=5ms", "timers of TCP are not slowed"),
+        ("--links rate=10mbit", "timers of TCP are not slowed"),
+        ("--backend virtual", "leave out --slow or --backend"),
+        ("--replicas CA,VA,IR --clients CA,JP", "site without a voter"),
+    ],
+)
+def test_slow_refuses_what_it_cannot_slow(line, why):
+    with pytest.raises(ConfigError, match=why):
+        compare(f"--slow 4 {line}")
+
+
+@pytest.mark.parametrize(("compiler", "why"), [("absent-cc", "there is no `absent-cc`"), ("false", "did not compile")])
+def test_slow_refuses_to_run_without_a_working_compiler(monkeypatch, compiler, why):
+    monkeypatch.setenv("CC", compiler)
+    with pytest.raises(ConfigError, match=why):
+        compare("--slow 4")
+
+
+def test_slow_1_refuses_more_replicas_than_cores_and_suggests_a_factor(monkeypatch):
+    monkeypatch.setattr(processors, "allowed", lambda: [0, 1])
+    with pytest.raises(ConfigError, match="5 replicas and 2 cores: try --slow 4"):
+        compare("--slow 1")
+
+
+SLOWED = """
+import hashlib, json, os, select, threading, time
+
+def compute():
+    until_s = time.thread_time() + 0.011
+    while time.thread_time() < until_s:
+        hashlib.sha256(bytes(1_000_000))
+
+def in_thread():
+    (thread := threading.Thread(target=compute)).start()
+    thread.join()
+
+def took_s(work):
+    began_s = time.monotonic()
+    work()
+    return time.monotonic() - began_s
+
+file, syncing = os.open("file", os.O_CREAT | os.O_WRONLY), os.open("file", os.O_WRONLY | os.O_DSYNC)
+(epoll := select.epoll()).poll(0)
+steps = {
+    "epoll": lambda: epoll.poll(0.011),
+    "select": lambda: select.select([], [], [], 0.011),
+    "sleep": lambda: time.sleep(0.011),
+    "lock": lambda: threading.Event().wait(0.011),
+    "main thread": compute,
+    "other thread": in_thread,
+    "fsync": lambda: [os.fsync(file), os.fsync(file)],
+    "fdatasync": lambda: [os.pwrite(file, bytes(1 << 16), 0), os.fdatasync(file)],
+    "O_DSYNC": lambda: os.pwrite(syncing, bytes(1 << 16), 0),
+}
+print(json.dumps({name: took_s(work) for name, work in steps.items()}))
+"""
+
+
+@pytest.mark.slow
+def test_the_library_lets_no_wait_thread_or_sync_outrun_the_slow_clock(monkeypatch, tmp_path):
+    monkeypatch.setattr(hosts.SyncTime, "measured", lambda: hosts.SyncTime(least_us=6_000, us_per_mib=16 * 6_000))
+    with hosts.open_hosts(20, replicas=1) as found:
+        line = ["env", f"LD_PRELOAD={found.library}", sys.executable, "-c", SLOWED]
+        began_s = time.monotonic()
+        took_s = json.loads(subprocess.run(line, cwd=tmp_path, capture_output=True, check=True, timeout=300).stdout)
+    assert [name for name, each in took_s.items() if each < 0.01] == []
+    assert time.monotonic() - began_s >= 20 * sum(took_s.values())
+
+
+async def echoed(data):
+    async def echo(stream):
+        async with stream:
+            for piece in [piece async for piece in stream]:
+                await stream.send_all(piece)
+
+    matrix = Matrix(name="near", sites=("A", "B"), rtt_us=((0, 2_000), (2_000, 0)))
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with listener, open_relay(matrix, 2) as relay:
+        port = await relay.route("A", "B", listener.socket.getsockname()[1])
+        async with await trio.open_tcp_stream("127.0.0.1", port) as caller, trio.open_nursery() as nursery:
+            await caller.send_all(data)  # nobody reads yet, so the relay must hold what the kernel does not take
+            await caller.send_eof()
+            nursery.start_soon(echo, await listener.accept())
+            return b"".join([piece async for piece in caller])
+
+
+@pytest.mark.slow
+def test_the_relay_delivers_all_bytes_in_order_and_then_the_end():
+    data = b"".join(number.to_bytes(4) * 1_000 for number in range(4_000))
+    assert trio.run(echoed, data) == data
