@@ -8,7 +8,6 @@ peer answers if it gets enough time, while a backlog grows for as long as the lo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from typing import Final
 
 from epaxos.net.outbox import LARGE_BYTES, Outbox
@@ -18,6 +17,8 @@ STUCK_BYTES: Final = 1 << 18
 DISTANCE_SAMPLES: Final = 64
 """The distance is the shortest of this many round trips. With few, a queue in deep buffers would soon pass for
 distance. With all, a route that has become longer and has jitter would pass for a backlog for ever."""
+STEADY_SAMPLES: Final = 8
+"""Round trips are *steady* if this many in a row differ by at most a quarter."""
 
 
 class BacklogMeter:
@@ -25,23 +26,44 @@ class BacklogMeter:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._rtts_us = deque[int](maxlen=DISTANCE_SAMPLES)
-        """The last round trips that were measured while the outbox was not stuck. The shortest is the distance."""
+        self._rtts_us = deque[int](maxlen=STEADY_SAMPLES + 2)
+        """The last round trips. The oldest is from before a change to steady ones, since one ping may span that."""
+        self._distances_us = deque[int](maxlen=DISTANCE_SAMPLES)
+        """The last round trips that may have met no queue. The shortest is the distance."""
         self._taken_bytes = outbox.taken_bytes
         """The value of `Outbox.taken_bytes` when the link was last judged."""
 
-    def backlog_us(self, recent_us: Sequence[int]) -> int:
-        """Return the backlog of the ping that was just answered. `recent_us` has the last round trips, its own last.
+    def backlog_us(self, rtt_us: int) -> int:
+        """Return the backlog of the ping that was just answered after `rtt_us`.
 
         The outbox fills only once the buffers of the kernel and the routers are full, and those may hold many seconds.
-        Until then an overload shows in round trips that keep changing, while the link has more to carry than pings.
-        They grow under the load, and shrink after it. On a longer route they settle.
+        Until then an overload shows in longer round trips, while the link has more to carry than pings.
         """
         outbox = self._outbox
+        self._rtts_us.append(rtt_us)
         if outbox.queue_bytes <= STUCK_BYTES:
-            self._rtts_us.append(recent_us[-1])
             is_idle = outbox.taken_bytes - self._taken_bytes < LARGE_BYTES
             self._taken_bytes = outbox.taken_bytes
-            if is_idle or max(recent_us) <= min(recent_us) * 5 // 4:
+            self._learn_distance(rtt_us, is_idle=is_idle)
+            if is_idle:
                 return 0
-        return max(0, recent_us[-1] - min(self._rtts_us, default=recent_us[-1]))
+        distance_us = min(self._distances_us, default=rtt_us)
+        return 0 if _is_near(rtt_us, distance_us) else rtt_us - distance_us
+
+    def _learn_distance(self, rtt_us: int, *, is_idle: bool) -> None:
+        """Record a round trip as a possible distance, unless it may have waited in a queue that stands still.
+
+        Round trips are steady on a longer route, but also behind a queue that gets as many bytes as it loses. A route
+        changes at once, whereas a queue builds up. So under load, steady round trips count only after a jump.
+        """
+        recent_us = list(self._rtts_us)[-STEADY_SAMPLES:]
+        is_steady = _is_near(max(recent_us), min(recent_us))
+        has_jumped = min(recent_us) > 2 * self._rtts_us[0]
+        if is_steady and (is_idle or has_jumped):
+            self._distances_us.clear()
+        if not is_steady or not self._distances_us:
+            self._distances_us.append(rtt_us)
+
+
+def _is_near(longer_us: int, shorter_us: int) -> bool:
+    return longer_us <= shorter_us * 5 // 4
