@@ -57,6 +57,8 @@ class Host:
     """The `machine_version` of that program's last start in this cluster, or 0."""
     commits: list[tuple[bytes, bytes]] = field(default_factory=list)
     """The database of that program: the position and the state of each commit."""
+    folder: Path = field(default_factory=Path.cwd)
+    """The folder that has its files. A check may run inside a program that has changed its working directory."""
     replica: Process | None = None
     """The latest `epaxos replica`."""
 
@@ -86,7 +88,7 @@ class Host:
     @property
     def identity(self) -> dict[str, Any]:
         """The identity in its data directory, or nothing."""
-        path = self.data / "identity"
+        path = self.folder / self.data / "identity"
         return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
     @property
