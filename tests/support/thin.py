@@ -57,6 +57,8 @@ class Scene:
     """True if the healthy sites share one key."""
     has_reads: bool = False
     """True if a read follows each small write, and is timed too."""
+    writers: int = 7
+    """The most healthy sites that make small writes. The others only read."""
     event: str = "none"
     victim: int = 0
     """The index of the site that the event strikes."""
@@ -94,6 +96,7 @@ def draw(seed: int) -> Scene:
         for_s=rng.choice([1, 3, 8, 20]),
         barrier_s=rng.choice([3, 10, 10]),
         is_near=rng.random() < 0.25,
+        writers=rng.choice([0, 1, 7, 7, 7]),
     )
 
 
@@ -172,9 +175,11 @@ class _Play:
 
     async def use(self, name: str) -> None:
         await trio.sleep(random.Random(name).random())
+        is_writer = name not in self.healthy[self.scene.writers :]
         while True:
-            await self.time(name, self.write)
-            if self.scene.has_reads:
+            if is_writer:
+                await self.time(name, self.write)
+            if self.scene.has_reads or not is_writer:
                 await self.time(name, self.read)
             await trio.sleep(0.3 if self.scene.is_hot else 1)
 

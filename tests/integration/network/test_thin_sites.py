@@ -19,6 +19,12 @@ async def test_near_site_that_overloads_its_own_links_delays_no_other_keys(autoj
     assert (await play(scene)).wait_s <= 2
 
 
+@pytest.mark.slow
+async def test_site_that_overloads_its_own_links_delays_no_majority_that_only_reads(autojump_clock):
+    scene = Scene(loaded="thin", writers=0, mbit=0.5, excess=1.2, kb=225, buffer_kb=4_096, barrier_s=3, load_s=50)
+    assert (await play(scene)).wait_s <= 2
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.long) for seed in range(1, 61)]
 )

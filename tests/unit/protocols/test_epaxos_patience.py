@@ -39,6 +39,8 @@ def pre_accept(cluster, lane, kinds):
         ("keyed", ["checkpoint", "other key"], True),
         ("keyed", ["checkpoint", "keyed"], False),
         ("keyless", ["checkpoint", "other key"], False),
+        ("keyless", ["checkpoint"], False),
+        ("keyed", ["checkpoint"], True),
         ("keyed", ["stop"], True),
     ],
 )
@@ -51,12 +53,28 @@ def test_batch_of_a_starving_coordinator_is_recovered_only_if_other_keys_wait(of
     assert cluster.sites[B].protocol.recovery.started == is_recovered
 
 
-@pytest.mark.parametrize(("of_c", "is_holding"), [("other key", True), ("keyed", False)])
-def test_batch_that_has_not_arrived_holds_other_keys_if_the_waiting_batches_differ(of_c, is_holding):
+@pytest.mark.parametrize(
+    ("of_a", "of_c", "is_holding"),
+    [
+        (["keyed"], ["checkpoint", "other key"], True),
+        (["keyed"], ["checkpoint"], True),
+        ([], ["checkpoint", "other key"], True),
+        (["keyed"], ["checkpoint", "keyed"], False),
+        (["keyless"], ["checkpoint", "other key"], False),
+        ([], ["keyless"], False),
+    ],
+)
+def test_batch_that_has_not_arrived_is_judged_by_the_last_one_of_its_lane(of_a, of_c, is_holding):
     cluster = ByHand(3)
-    pre_accept(cluster, A, ["keyed"])
-    pre_accept(cluster, C, ["checkpoint", of_c])
+    pre_accept(cluster, A, of_a)
+    pre_accept(cluster, C, of_c)
     assert bool(cluster.sites[B].protocol.state.holding_other_keys([InstanceId(0, 2, A)])) == is_holding
+
+
+def test_checkpoint_holds_other_keys_itself():
+    cluster = ByHand(3)
+    pre_accept(cluster, A, ["checkpoint"])
+    assert cluster.sites[B].protocol.state.holding_other_keys([InstanceId(0, 1, A)])
 
 
 @pytest.mark.parametrize(("prompt", "is_recovered"), [((A, C), False), ((C,), True), ((), False)])
