@@ -1,8 +1,8 @@
 """Tells the two parts of a measured round trip apart: the distance, and the *backlog*.
 
-A ping has a backlog if it waits behind its sender's own bytes, because the sender puts more on the link than the link
-carries. A route that has become longer is distance, however busy the link is. The difference matters to timers: a far
-peer answers if it gets enough time, while a backlog grows for as long as the load lasts.
+A ping has a backlog if it waits behind its sender's own bytes, because the sender has put more on the link than the
+link carries. The difference matters to timers: a far peer answers if it gets enough time, while a backlog may grow for
+as long as the load lasts.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ class BacklogMeter:
         """The last round trips. The oldest is from before a change to steady ones, since one ping may span that."""
         self._distances_us = deque[int](maxlen=DISTANCE_SAMPLES)
         """The last round trips that may have met no queue. The shortest is the distance."""
+        self._samples = 0
+        """The number of round trips that were measured while the outbox was not stuck."""
         self._taken_bytes = outbox.taken_bytes
         """The value of `Outbox.taken_bytes` when the link was last judged."""
 
@@ -54,14 +56,16 @@ class BacklogMeter:
         """Record a round trip as a possible distance, unless it may have waited in a queue that stands still.
 
         Round trips are steady on a longer route, but also behind a queue that gets as many bytes as it loses. A route
-        changes at once, whereas a queue builds up. So under load, steady round trips count only after a jump.
+        changes at once, whereas a queue builds up. So under load, steady round trips are the distance at once only
+        after a jump. Otherwise few of them are recorded, and they become the distance after some 500 pings.
         """
         recent_us = list(self._rtts_us)[-STEADY_SAMPLES:]
         is_steady = _is_near(max(recent_us), min(recent_us))
         has_jumped = min(recent_us) > 2 * self._rtts_us[0]
         if is_steady and (is_idle or has_jumped):
             self._distances_us.clear()
-        if not is_steady or not self._distances_us:
+        self._samples += 1
+        if not is_steady or not self._distances_us or self._samples % STEADY_SAMPLES == 0:
             self._distances_us.append(rtt_us)
 
 

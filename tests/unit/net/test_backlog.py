@@ -38,6 +38,10 @@ def test_queue_that_grows_by_a_hundredth_with_each_ping_is_a_backlog():
     assert backlogs_ms(rtts_ms, sent_bytes=200_000)[30:] == [each - 100 for each in rtts_ms[30:]]
 
 
+def test_route_that_grows_unevenly_under_a_lasting_load_becomes_distance_in_the_end():
+    assert backlogs_ms([1_500, 900, *[600] * 600], sent_bytes=200_000)[520:] == [0] * 82
+
+
 def test_route_that_grows_in_small_steps_is_distance_once_the_link_is_idle():
     rtts_ms = [*range(300, 4_000, 400), *[4_000] * 20]
     assert backlogs_ms(rtts_ms, sent_bytes=200_000, idle_at=20)[19:] == [3_900, *[0] * 10]

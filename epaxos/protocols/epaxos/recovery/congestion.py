@@ -59,7 +59,7 @@ class Congestion:
         queues. Every link then counts as congested, and the wait has no such limit.
 
         A coordinator is *starving* if recoveries have lately dropped a batch that it was still sending. Its batches are
-        not recovered, unless a batch holds up all other keys too. Say that A writes more than its links carry. Without
+        not recovered, unless a batch may hold up other keys too. Say that A writes more than its links carry. Without
         that exception, each checkpoint would stop the healthy sites until A's Commit has passed A's whole queue (R13).
         """
         state = self.state
