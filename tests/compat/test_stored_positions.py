@@ -17,10 +17,10 @@ from tests.support.cluster import KIB, running, small
 LAST_WITHOUT = release("0.10.0")
 
 
-def documented(kind, cluster, scope, checkpoint, place, proven=None):
+def documented(kind, cluster, scope, checkpoint, place, proven=0):
     """Return a text as the docstring of `log_position.py` describes it, without any of its code."""
     cluster, scope = (bytes(6) if each is None else blake2b(each, digest_size=6).digest() for each in (cluster, scope))
-    proof = 0 if proven is None else crc32(proven)
+    proof = proven if isinstance(proven, int) else crc32(proven)
     data = bytes([kind]) + cluster + scope + checkpoint.to_bytes(6) + place.to_bytes(10) + proof.to_bytes(4)
     return "p1" + (data + crc32(data).to_bytes(4)).hex()
 
@@ -34,13 +34,21 @@ PINNED = {
         3,
         70_000 << 32 | 2,
     ),
-    "p103ab00a93db8568c4030baf47400000000000300000000000000000002f4e2ccb95241ebe9": (
+    "p103ab00a93db8568c4030baf47400000000000300000000000000000002461c4c8ba934fae9": (
         3,
         b"9d41c07be2a3f586",
         b"order-7",
         3,
         2,
-        b"0.1.4 2.1.0 2.1.0.0 paid",
+        b"0.1.4 0 2.1.0 1790000000000 2.1.0.0 paid",
+    ),
+    "p103ab00a93db8568c4030baf474000000000003000000000000000000020000000153d6cd2b": (
+        3,
+        b"9d41c07be2a3f586",
+        b"order-7",
+        3,
+        2,
+        1,
     ),
     "p1038b890be12177ddd9c40767f9010000000000000000000000000000000000000084df5bae": (3, b"shop", b"", 1 << 40, 0),
 }
@@ -55,7 +63,8 @@ def test_a_pinned_position_keeps_its_fields(text, fields):
 
 
 @pytest.mark.trio
-async def test_a_replica_gives_and_takes_the_documented_texts(autojump_clock, cluster_text):
+async def test_a_replica_gives_and_takes_the_documented_texts(autojump_clock, cluster_text, monkeypatch):
+    monkeypatch.setattr("epaxos.engine.cluster_clock.ClusterClock.time_ms", lambda *_: 1_790_000_000_000)
     async with running(small(cluster_text(3), log_bytes=1000 * KIB)) as cluster:
         ca, va, _ = cluster.replicas.values()
         await ca.propose(b"before", writes=[b"k"])
@@ -66,7 +75,7 @@ async def test_a_replica_gives_and_takes_the_documented_texts(autojump_clock, cl
         await ca.propose(b"d", writes=[b"k"])
         cluster_id = ca.status()["cluster_id"].encode()
         _, a, _, c, _ = [entry async for entry in ca.log("", key=b"k", follow=False)]
-        names = " ".join(entry.id.rpartition(".")[0] for entry in (a, c))
+        names = " ".join(f"{entry.id.rpartition('.')[0]} 1790000000000" for entry in (a, c))
         of_key = documented(3, cluster_id, b"k", 1, 3, f"{names} {c.id} c".encode())
         of_all = documented(2, cluster_id, ca.log_id.encode(), 1, c.cursor)
         assert snapshot.position == documented(1, cluster_id, None, 1, 0)

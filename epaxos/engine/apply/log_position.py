@@ -11,23 +11,30 @@ column of a database may change both. Each field is an unsigned big-endian numbe
 | 6 | scope | 0 | the tag of `log_id` | the tag of the key |
 | 6 | checkpoint | its number | one before which all entries are consumed | the offset, without its lower 32 bits |
 | 10 | place | 0 | the cursor | the lower 32 bits of the offset |
-| 4 | proof | 0 | 0 | that of the entry at the offset, or 0 for none |
+| 4 | proof | 0 | 0 | that of the entry at the offset, 0 for none, or 1 (`PASSED_SKIP`) |
 | 4 | checksum | the CRC-32 of the 33 bytes before it | the same | the same |
 
 A *tag* is the BLAKE2b digest of 6 bytes, without key or salt. Texts are hashed as UTF-8, and CRC-32 is that of zlib.
 
 The *proof* shows whether another log, such as a restored log, has the same entries up to the offset. It is the CRC-32
-of these bytes, or 1 if that is 0:
+of these bytes, or 2 if that is lower:
 
 1. For each batch with an entry of the key, from the checkpoint up to and including the batch at the offset: its name,
-   and a space. The name is the `id` of such an entry, without the last dot and number. An entry that a restore has
-   skipped counts too, since it keeps its offset.
-2. The `id` of the entry at the offset, a space, and its payload. The payload is included because a cluster that is
-   created anew issues the same ids again.
+   a space, its `time_ms` in decimal, and a space. The name is the `id` of such an entry, without the last dot and
+   number. An entry that a restore has skipped counts too, since it keeps its offset.
+2. The `id` of the entry at the offset, a space, and its payload.
+
+The times and the payload are included because a cluster that is created anew issues the same ids again. Its first
+batches may have the time 0, which stands for none.
 
 The last entry alone would prove too little. Say that a consumer has read the entries a and c, and a recovery then
 guesses that the log was b, c. The entry c is still at its old offset, so the consumer would continue after c, and never
 get b.
+
+A proof covers only the entries since the checkpoint, and does not show which of them were skipped. Say that the backup
+has a, x, c, a restore skips x, and the consumer reads a and c. A second restore may keep x, which the consumer would
+never get. So once a consumer has passed a skipped entry of its key, all its later texts have `PASSED_SKIP` in the place
+of a proof. They hold only in the cluster that gave them.
 
 A cursor in a text is durable, so no crash gives it to another entry. Checkpoints and offsets are agreed among the
 replicas. `snapshot/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
@@ -43,6 +50,8 @@ from zlib import crc32
 
 OFFSET_BITS: Final = 32
 """An offset is the number of a checkpoint and, in the lower bits, a count of the key's entries since then."""
+PASSED_SKIP: Final = 1
+"""Takes the place of the proof for a consumer that lacks an entry because a restore has skipped it."""
 
 _VERSION: Final = "p1"
 _TAG_BYTES: Final = 6
@@ -64,14 +73,14 @@ def tag(name: bytes) -> int:
     return int.from_bytes(blake2b(name, digest_size=_TAG_BYTES).digest())
 
 
-def chained(chain: int, name: str) -> int:
-    """Add a name to `chain`, the checksum of the names of a key's batches. At each checkpoint it restarts at 0."""
-    return crc32(f"{name} ".encode(), chain)
+def chained(chain: int, name: str, time_ms: int) -> int:
+    """Add a batch to `chain`, the checksum of a key's batches. At each checkpoint it restarts at 0."""
+    return crc32(f"{name} {time_ms} ".encode(), chain)
 
 
 def proof_of(chain: int, id_: str, payload: bytes) -> int:
-    """Return the proof of an entry. `chain` includes the name of its batch."""
-    return crc32(payload, chained(chain, id_)) or 1
+    """Return the proof of an entry. `chain` includes its batch."""
+    return max(crc32(payload, crc32(f"{id_} ".encode(), chain)), PASSED_SKIP + 1)
 
 
 class Origin(NamedTuple):
@@ -102,6 +111,11 @@ class Position(NamedTuple):
     def offset(self) -> int:
         """The offset of a position of one key. For a checkpoint, it is the offset of every key there."""
         return self.checkpoint << OFFSET_BITS | self.place
+
+    @property
+    def has_proof(self) -> bool:
+        """True if another log can show that it has the same entries up to this position."""
+        return self.proof > PASSED_SKIP
 
     @property
     def text(self) -> str:

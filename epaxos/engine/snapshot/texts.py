@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Final
 
 from epaxos.engine.apply.applied_log import LogEntry
-from epaxos.engine.apply.log_position import OFFSET_BITS, Kind, Origin, Position, tag
+from epaxos.engine.apply.log_position import OFFSET_BITS, PASSED_SKIP, Kind, Origin, Position, tag
 from epaxos.engine.snapshot.cursors import CursorReader
 from epaxos.engine.snapshot.history import DAMAGED, History
 from epaxos.engine.snapshot.offsets import KeyReader
@@ -81,7 +81,7 @@ class TextReader:
     def take(self, history: History, origin: Origin) -> list[LogEntry] | None:
         """Return the entries in the next page, or None at the end of the log. Raises LogTruncated, with texts."""
         if (start := self._start) is not None:
-            self._is_of_other_cluster = start.cluster != origin.cluster and not start.proof
+            self._is_of_other_cluster = start.cluster != origin.cluster and not start.has_proof
             if self._is_of_other_cluster:
                 return None
             if start.kind is Kind.ALL_KEYS and start.scope != origin.scope:
@@ -127,7 +127,7 @@ class TextReader:
 
     def _text_at(self, place: int, origin: Origin) -> str:
         if isinstance(self._reader, KeyReader):
-            return Position.of_offset(*origin, place).text
+            return Position.of_offset(*origin, place, PASSED_SKIP if self._reader.has_passed_skip else 0).text
         return Position(Kind.ALL_KEYS, *origin, self._checkpoint, place).text
 
     def _error(self, first: str, cause: str) -> LogTruncated:

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.engine.apply.log_position import PASSED_SKIP, Position
 from epaxos.machines.interface import PlainLog
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
@@ -267,20 +268,46 @@ async def test_a_restore_keeps_only_the_positions_of_one_key_whose_entries_it_ha
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("words", ["a x c d", "a x | c | d"])
+async def test_position_that_has_passed_a_skipped_entry_is_refused_by_a_restore_that_has_it(configure, words):
+    async with opened(config := configure(1), "CA", "old", PlainLog) as replica:
+        await write(replica, words)
+        await replica.backup("backup")
+        _, x, _, _ = await read(replica, key=b"k")
+    async with restored(config, "backup", "without", skip=[x.id], force=True) as replica:
+        texts = [""]
+        for payload in (b"a", b"c", b"d"):  # each iterator knows only the text of the one before
+            entry = await anext(replica.log(texts[-1], key=b"k"))
+            assert entry.payload == payload
+            texts.append(entry.position)
+        entries = replica.log("", key=b"k", follow=False)
+        assert len([entry async for entry in entries]) == 3
+        assert Position.parse(entries.position).proof == PASSED_SKIP  # at a checkpoint too
+    async with restored(config, "backup", "whole") as replica:
+        assert await payloads(replica, texts[1], b"k") == "x c d"
+        for text in texts[2:]:
+            assert (await refusal(replica, text, b"k")).first == ""
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(("site", "last"), [("CA", "c"), ("CA", "other"), ("VA", "c")])
+@pytest.mark.parametrize("has_time", [True, False])
 async def test_a_new_cluster_of_the_same_name_takes_a_position_only_after_the_same_entries(
-    autojump_clock, cluster_text, site, last
+    autojump_clock, cluster_text, monkeypatch, site, last, has_time
 ):
+    if not has_time:  # as before a replica has heard the clocks of a majority
+        monkeypatch.setattr("epaxos.engine.cluster_clock.ClusterClock.time_ms", lambda *_: 0)
     async with logs(cluster_text) as cluster:
         await write(cluster.replicas["CA"], "a")
         await write(cluster.replicas["IR"], "c")
         _, saved = await read(cluster.replicas["CA"], key=b"k")
     async with logs(cluster_text) as cluster:
+        await trio.sleep(1)  # the wall clock of each virtual cluster may begin at the same time
         await write(cluster.replicas[site], "a")
         await write(ir := cluster.replicas["IR"], f"{last} d")
         _, entry, _ = await read(ir, key=b"k")
         assert (entry.id, entry.offset) == (saved.id, saved.offset)
-        if (site, last) == ("CA", "c"):
+        if (site, last, has_time) == ("CA", "c", False):
             assert await payloads(ir, saved.position, b"k") == "d"
         else:
             assert (await refusal(ir, saved.position, b"k")).first == ""
