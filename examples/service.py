@@ -67,20 +67,23 @@ async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
             db.executemany(insert, ((f"opening {name}", name, amount) for name, amount in copy.balances.items()))
             db.execute("INSERT INTO saved VALUES (?)", (snapshot.position,))
     [(saved,)] = db.execute("SELECT * FROM saved")
-    while not app.state.gap:
+    entries = replica.log(after=saved)
+    while True:
         try:
-            async for entry in replica.log(after=saved):
-                with db:
-                    if not entry.refused:
-                        account, amount = json.loads(entry.payload)
-                        db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
-                    db.execute("UPDATE saved SET position = ?", (entry.position,))
-            return
+            entry = await entries.poll(timeout_s=1)
         except epaxos.LogTruncated as error:
-            saved = error.first  # for the file of another site: some entries come again, and their ids drop them
-            if not error.only_repeats:
-                app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
-                log.error("the statements have stopped: %s", app.state.gap)
+            if error.only_repeats:  # the file is from another site: some entries come again, and their ids drop them
+                entries = replica.log(after=error.first)
+                continue
+            app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
+            log.error("the statements have stopped: %s", app.state.gap)
+            return
+        with db:
+            if entry is not None and not entry.refused:
+                account, amount = json.loads(entry.payload)
+                db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
+            # The position also passes checkpoints. So a copy of this file fits a site that has the newest snapshot.
+            db.execute("UPDATE saved SET position = ?", (entries.position,))
 
 
 @asynccontextmanager

@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from epaxos.bench.harness.ports import free_ports
+from epaxos.engine.apply.log_position import Position
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import blocks
 from tests.support.processes import epaxos, running
@@ -159,6 +160,12 @@ async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_health(servi
     assert health.code == 1 and "Ledger.apply gave other results" in health.out + health.err
 
 
+def saved_checkpoint(file):
+    with closing(sqlite3.connect(file)) as db:
+        [(text,)] = db.execute("SELECT position FROM saved")
+    return Position.parse(text).checkpoint
+
+
 @pytest.mark.trio
 async def test_a_site_that_returns_by_a_snapshot_tells_of_its_gap_and_takes_a_copy(service, folder):
     config, account = folder / "cluster.toml", "a" * 4000
@@ -172,6 +179,10 @@ async def test_a_site_that_returns_by_a_snapshot_tells_of_its_gap_and_takes_a_co
     await service.start("CA")
     await service.until("CA", f"{account}/statement", lambda answer: answer == "503")
     await service.until("CA", account, lambda balance: balance == 151)
+    # The snapshot that CA has fetched may be of a checkpoint after the last payment.
+    (status,) = json.loads((await epaxos(folder, "status", "--at", "CA", "--json")).out)
+    fetched = status["checkpoints"]["compacted"]
+    await service.until("VA", "nobody/statement", lambda _: saved_checkpoint(folder / "VA.db") >= fetched)
     await service.kill("CA")
     for file in folder.glob("CA.db*"):
         file.unlink()
