@@ -3,9 +3,16 @@
 import re
 
 import pytest
+import trio
 
 from epaxos.cli.app import run
-from epaxos.testing.operations.seeds import run_seed, run_seeds
+from epaxos.testing.operations import first_write
+from epaxos.testing.operations.embedded import rolling, steps
+from epaxos.testing.operations.embedded.life import Life, handle_of
+from epaxos.testing.operations.embedded.lists import Lists
+from epaxos.testing.operations.hosts import Release
+from epaxos.testing.operations.seeds import LOADS, run_seed, run_seeds
+from tests.support.cluster import until
 
 WRONG_STATE = "misses an acknowledged write|had another result"
 
@@ -27,18 +34,80 @@ def test_seeds_find_a_removed_rule(name, bug, complaint, monkeypatch):
     print(found.seed, found.violation)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(174, id="a replica starts while a voter with an undecided instance is down"),
-        pytest.param(9300412, id="a voter of a new cluster crashes before the switch"),
-        pytest.param(9300459, id="an outdated read replica goes back a format"),
-        pytest.param(9300688, id="a voter that never started is replaced"),
-    ],
-)
+def play(script, monkeypatch):
+    """Run a script in the world of the load, with three voters that have not started. Fail at any violation."""
+
+    async def begin(life, result):
+        life.protocol = "epaxos"
+        life.machine = Lists
+        life.release = Release(2)
+        life.prefixes = []
+        life.voters = [life.set_up() for _ in range(3)]
+        for host in life.voters:
+            host.file.write_text(life.config(life.voters, ""))
+        await script(life, *life.voters)
+
+    monkeypatch.setitem(LOADS, "embedded", (Life, begin))
+    result = run_seed(run, 1, load="embedded")
+    print(*result.story, sep="\n")
+    assert not result.violation
+
+
 @pytest.mark.slow
-def test_embedded_seed_with_a_rare_situation(seed):
-    assert not run_seed(run, seed, load="embedded").violation
+def test_first_write_may_wait_for_an_undecided_instance_of_a_voter_that_is_down(monkeypatch):
+    def awaited_orphan_s(driver, running, real=first_write._awaited_orphan_s):
+        pauses_s.append(real(driver, running))
+        return pauses_s[-1]
+
+    async def script(life, proposer, witness, absent):
+        await life.must_serve()
+        life.is_calm = True
+        await life.stop(absent)
+        await trio.sleep(1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(life.at, proposer, lambda replica: replica.barrier(), 1)
+            driver = witness.replica.driver
+            while (status := driver.engine.protocol.status())["known"] == status["decided"]:
+                await driver.next_change.park()
+            life.kill(proposer)
+        await life.stop(proposer, witness)
+        await life.repair([proposer])
+        await until(lambda: handle_of(witness))
+        async with first_write.watch_first_write(life, witness):
+            assert await life.at(witness, life.write) is True
+
+    pauses_s = []
+    monkeypatch.setattr(first_write, "_awaited_orphan_s", awaited_orphan_s)
+    play(script, monkeypatch)
+    assert any(pauses_s)
+
+
+@pytest.mark.slow
+def test_operator_rolls_back_the_format_of_an_outdated_read_replica(monkeypatch):
+    async def script(life, *voters):
+        await life.must_serve()
+        reader = life.set_up("", "--read-replica")
+        life.release = Release(2, snapshot_version=1)
+        await rolling._restart(life, reader, Release(1, snapshot_version=0))
+        assert reader.is_running and reader.release == Release(2, snapshot_version=0)
+
+    play(script, monkeypatch)
+
+
+@pytest.mark.slow
+def test_operator_replaces_a_voter_that_never_started(monkeypatch):
+    async def script(life, first, second, late):
+        await life.must_serve(late)
+        life.cluster.hosts.remove(late)
+        successor = life.set_up(late.name, "--join")
+        assert late.disk == successor.disk == ""
+        await steps._change(life, [first, second, successor], "replace_member", late.name)
+        await life.must_serve()
+        assert successor.disk in [
+            row["disk"] for row in handle_of(first).members()["members"] if row["role"] == "voter"
+        ]
+
+    play(script, monkeypatch)
 
 
 @pytest.mark.parametrize(
