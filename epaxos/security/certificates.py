@@ -96,7 +96,7 @@ def load(tls: TlsConfig, cluster: str, name: str) -> Loaded:
 
 
 def _ca_of_replica(tls: TlsConfig) -> Path | None:
-    """Return the file of the CAs. A replica that verifies nobody may lack it."""
+    """Return the file of the CAs. A replica that verifies no peer or client may lack it."""
     return tls.ca_path if tls.peers != "off" or tls.clients == "mutual" or os.path.exists(tls.ca_path) else None
 
 
