@@ -23,11 +23,11 @@ PACKED = {
 }
 
 
-def pre_accept(cluster, lane, kinds):
+def pre_accept(cluster, lane, kinds, sites=3):
     """Give B the first batches of a lane."""
     for slot, kind in enumerate(kinds, 1):
         batch = Batch.of(BatchNumber(lane, 1, slot), PACKED[kind], version=NEWEST_VERSION)
-        message = PreAccept(id=InstanceId(0, slot, lane), payload=batch, init_dep=(0, 0, 0))
+        message = PreAccept(id=InstanceId(0, slot, lane), payload=batch, init_dep=(0,) * sites)
         cluster.turn(B, Receive(peer=lane, message=message))
 
 
@@ -69,6 +69,13 @@ def test_batch_that_has_not_arrived_is_judged_by_the_last_one_of_its_lane(of_a, 
     pre_accept(cluster, A, of_a)
     pre_accept(cluster, C, of_c)
     assert bool(cluster.sites[B].protocol.state.holding_other_keys([InstanceId(0, 2, A)])) == is_holding
+
+
+def test_first_batch_of_a_lane_is_taken_to_share_the_key_that_the_other_lanes_share():
+    cluster = ByHand(5)
+    pre_accept(cluster, C, ["checkpoint", "keyed"], sites=5)
+    pre_accept(cluster, 3, ["keyed"], sites=5)
+    assert not cluster.sites[B].protocol.state.holding_other_keys([InstanceId(0, 1, A)])
 
 
 def test_checkpoint_holds_other_keys_itself():
