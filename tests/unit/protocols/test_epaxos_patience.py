@@ -99,3 +99,12 @@ def test_other_keys_wait_for_one_query_only_if_the_pings_to_a_minority_are_late(
         bool(protocol.trigger._due or protocol.recovery.active or protocol.recovery.congestion.postponed)
         == is_recovered
     )
+
+
+def test_peer_that_is_left_behind_is_not_asked_for_decisions_of_its_own_lane():
+    cluster = ByHand(3)
+    query = cluster.sites[B].protocol.query
+    cluster.turn(B, Rtt(peer=A, rtt_us=80_000), Rtt(peer=C, rtt_us=80_000))
+    assert [query._whom(A, times) for times in range(2)] == [A, C]
+    cluster.turn(B, Rtt(peer=A, rtt_us=9_080_000, backlog_us=9_000_000))
+    assert [query._whom(A, times) for times in range(2)] == [C, C]
