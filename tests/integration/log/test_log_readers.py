@@ -372,6 +372,40 @@ async def test_entries_after_a_restore_have_new_ids_and_rising_offsets_below_2_t
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("source", ["backup", "survivor"])
+async def test_a_consumer_goes_on_exactly_or_is_refused_if_the_backup_of_a_machine_lacks_a_checkpoint(
+    configure, source
+):
+    class SavesOnce(History):
+        has_saved = False
+
+        def save(self):
+            if self.has_saved:
+                raise OSError("no room")
+            self.has_saved = True
+            return super().save()
+
+    config = configure(1)
+    async with opened(config, "CA", "old", SavesOnce) as replica:
+        await until(lambda: replica.cluster_version == NEWEST_VERSION)
+        await replica.snapshot(fresh=True)
+        before = await new_entry(replica)
+        with pytest.raises(epaxos.Refused):
+            await replica.snapshot(fresh=True)
+        after = await new_entry(replica)
+        await replica.backup("backup")
+    assert after.checkpoint > before.checkpoint
+    async with restored(config, source, "new", History) as replica:
+        await new_entry(replica)
+        for saved in (before.offset, before.position):
+            entry = await anext(replica.log(saved, key=b"k"))
+            assert (entry.id, entry.checkpoint, entry.offset) == (after.id, before.checkpoint, before.offset + 1)
+        for saved in ({"after": after.offset}, {"after": after.position}, {"checkpoint": after.checkpoint}):
+            with pytest.raises(epaxos.LogTruncated, match="restore"):
+                await anext(replica.log(key=b"k", **saved))
+
+
+@pytest.mark.trio
 async def test_a_consumer_gets_an_error_if_the_cluster_was_restored_to_a_backup_older_than_its_position(configure):
     config = configure(1)
     async with opened(config, "CA", "old", PlainLog) as replica:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import epaxos
+from epaxos.engine.apply.log_position import OFFSET_BITS
 from epaxos.testing.operations.hosts import PROCESS
 from epaxos.testing.operations.ledger import demand
 
@@ -108,6 +109,15 @@ class Journal:
             demand(places.get(after, -1) < places[item], f"writes are reordered: {item} before {after} at {where}")
         for (after, _), (item, result) in zip([("", ""), *listing], listing, strict=False):
             self.known.setdefault(item, Known(result, after))
+
+    def count_from(self, checkpoint: int) -> None:
+        """Note the restore of a state machine's backup, whose snapshot is of this checkpoint.
+
+        Such a backup has no later checkpoint, so all its entries count from this one. Say that the snapshot is of
+        checkpoint 1, and a key has two entries after it, and a third after checkpoint 2. The first two must keep their
+        offsets. The third gets the next offset after theirs, and its old offset is refused.
+        """
+        self._offsets = {item: offset for item, offset in self._offsets.items() if offset >> OFFSET_BITS == checkpoint}
 
     def item_of(self, entry: epaxos.LogEntry) -> str:
         """Return the item of an entry. Raises Violation if its id is another's, or if it had another offset."""
