@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from typing import Final, NamedTuple
+
+from epaxos.bench.harness.options import DEFAULT_MATRIX
+from epaxos.topology import load
 
 
 class Part(NamedTuple):
@@ -11,14 +16,21 @@ class Part(NamedTuple):
     is_real: bool
     """True if it needs an idle machine. A virtual one gives the same result on any."""
     command: str
-    """The arguments of `epaxos bench`."""
+    """The arguments of `epaxos bench`. `{cores}` stands for as many sites as this machine has cores."""
     trial: str = ""
     """Further arguments that make it small."""
+
+    def arguments(self) -> list[str]:
+        """Return the command for this machine. A cluster on links needs two sites, and the matrix has only five."""
+        sites = load(DEFAULT_MATRIX).sites[: max(2, os.cpu_count() or 0)]
+        return shlex.split(self.command.format(cores=",".join(sites)))
 
 
 _FIVE: Final = "compare --protocols all --leaders best --conflicts 25 --reads 50 --rate 2 --seconds 15 --seeds 3"
 _VIRTUAL: Final = "compare --backend virtual --jobs 2 --leaders best --seeds 3"
 _PAPER: Final = f"{_VIRTUAL} --protocols classic,epaxos --conflicts 100 --rates 1,2.5 --seconds 4 --matrix sosp13"
+_CHECK: Final = "compare --sites {cores} --protocols epaxos --conflicts 2 --rates 100,1000 --seconds 1 --seeds 3"
+_FEW: Final = "--rates 100,200 --clients 1 --seconds 1"
 _SMALL: Final = "--clients 1 --rate 4 --seconds 6 --seeds 2"
 
 PARTS: Final = {
@@ -27,8 +39,11 @@ PARTS: Final = {
     "load": Part(
         True,
         "compare --leaders best --conflicts 2 --rates 2,10,40,100,400,1000 --seconds 4 --seeds 3 --etcd",
-        "--rates 2,40 --clients 1 --seconds 1",
+        _FEW,
     ),
+    "slow": Part(True, "compare --slow 5 --leaders best --conflicts 2 --rates 40,400,2000 --seconds 4 --seeds 3", _FEW),
+    "check-pinned": Part(True, f"{_CHECK} --slow 1", _FEW),
+    "check-slow": Part(True, f"{_CHECK} --slow 4", _FEW),
     "failover": Part(True, "failover --rate 40 --seconds 8 --seeds 3 --tuned", "--rate 5 --seeds 1"),
     "peers": Part(
         True,

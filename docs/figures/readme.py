@@ -34,8 +34,8 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     latency = Findings(results["latency"])
     hardware = re.sub(r" \(built [^)]*\)", "", hardware)  # the results page names the build of Python
     yield (
-        f"Real processes on {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at its best"
-        f" site. Medians are averaged over the regions. The load is {latency.rates[0]:.0f} commands/s:"
+        f"Real processes sharing {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at"
+        f" its best site. Medians are averaged over the regions. The load is {latency.rates[0]:.0f} commands/s:"
         f" {latency.cells[0]['about']}."
     )
     rows = [
@@ -57,7 +57,7 @@ def chart(latency: Result) -> Chart:
         )
         for cell, bars in zip(found.cells, whole.series, strict=True)
     ]
-    method = f"Real processes on emulated links, {found.rates[0]:.0f} commands/s"
+    method = f"Real processes on shared cores and emulated links, {found.rates[0]:.0f} commands/s"
     return Chart("Median latency of a write", method, "region of the client", "ms", series, "bars")
 
 

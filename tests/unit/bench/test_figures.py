@@ -41,7 +41,7 @@ def test_a_report_begins_with_its_chart_and_repeats_no_title(repository, monkeyp
 
 
 def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
-    for name, *words in (shlex.split(f"{part.command} {part.trial}") for part in PARTS.values()):
+    for name, *words in ([*part.arguments(), *shlex.split(part.trial)] for part in PARTS.values()):
         bench.commands[name].make_context(name, words)
     assert f"{PARTS['latency'].command} --out" in (repository / "Makefile").read_text()
 
@@ -59,6 +59,23 @@ def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
 def test_a_winner_leads_in_every_run_and_by_more_than_three_percent(ours, raft, text, verdict):
     found = verdicts.of_runs("wait", ours, raft)
     assert (found.text(), found.verdict) == (text, verdict)
+
+
+@pytest.mark.parametrize(
+    ("factor", "busy_share", "why"),
+    [(1.04, 0.5, ""), (1.06, 0.5, "+6.0 %"), (0.94, 0.5, "-6.0 %"), (1, 0.97, "saturated")],
+)
+def test_no_page_is_written_unless_the_slow_clock_agrees_with_real_cores(
+    repository, monkeypatch, factor, busy_share, why
+):
+    results, written = pages.read(repository), []
+    pinned, slowed = (results[name]["cells"][-1] for name in ("check-pinned", "check-slow"))
+    slowed["kinds"]["writes"]["p50"] = factor * pinned["kinds"]["writes"]["p50"]
+    slowed["busy_share"] = busy_share
+    monkeypatch.setattr(pages, "read", lambda _: results)
+    monkeypatch.setattr(pages, "write", lambda *_: written.append(True))
+    ran = CliRunner().invoke(program.figures, ["--render"])
+    assert why in ran.output and ran.exit_code == bool(why) != bool(written)
 
 
 def test_a_busy_machine_gives_no_real_figure(monkeypatch):

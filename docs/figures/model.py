@@ -1,0 +1,69 @@
+"""The figures of the slow clock, which models a host for each replica, and the check of that model on real cores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from docs.figures.tables import Pieces, whole_ms
+from epaxos.bench.report.findings import FIGURES, Findings, Table, doubts
+from epaxos.bench.report.plain import Result
+
+TOLERANCE: Final = 0.05
+"""The share by which a median of the slow clock may differ from that on real cores."""
+
+
+def _written(cell: Result, *figures: str) -> str:
+    if doubts(cell):
+        return "saturated"
+    return " / ".join(whole_ms(cell["kinds"]["writes"][name]) for name in figures)
+
+
+def curve(result: Result) -> Pieces:
+    """Yield a row for each rate. The charts have the confidence intervals."""
+    rows = [
+        [f"{ours['offered_per_s']:,.0f}", _written(ours, *FIGURES), _written(raft, *FIGURES)]
+        for _, _, ours, raft in Findings(result).duels()
+    ]
+    yield Table(["commands/s", "EPaxos, p50 / p99", "Raft"], rows, 0)
+    load = result["load"]
+    yield f"{Findings(result).cells[0]['keys']}, for {load['seeds']} × {load['seconds']:g} s."
+
+
+def heaviest(result: Result) -> str:
+    """Return the sentence of the README about the highest rate that did not saturate the host."""
+    sound = [(ours, raft) for _, _, ours, raft in Findings(result).duels() if not doubts(ours) + doubts(raft)]
+    if not sound:
+        return "The model of a host for each replica saturated this machine."
+    ours, raft = sound[-1]
+    return (
+        f"In a model of a host for each replica, with slowed clocks, the median write at {ours['offered_per_s']:,.0f}"
+        f" commands/s and {ours['keys']} takes {_written(ours, 'p50')} ms, against Raft's {_written(raft, 'p50')}."
+    )
+
+
+def _pairs(results: Mapping[str, Result]) -> Iterator[tuple[Result, Result]]:
+    """Yield the cell on real cores and that of the slow clock, for each rate."""
+    return zip(Findings(results["check-pinned"]).cells, Findings(results["check-slow"]).cells, strict=True)
+
+
+def disagreement(results: Mapping[str, Result]) -> str:
+    """Return why the slow clock fails its check, or an empty text if it passes."""
+    for pinned, slowed in _pairs(results):
+        at = f"at {pinned['offered_per_s']:,.0f} commands/s"
+        if found := doubts(pinned) + doubts(slowed):
+            return f"{at}, {found[0]}"
+        error = slowed["kinds"]["writes"]["p50"] / pinned["kinds"]["writes"]["p50"] - 1
+        if abs(error) > TOLERANCE:
+            return f"{at}, its median differs by {100 * error:+.1f} % from that on real cores"
+    return ""
+
+
+def check(results: Mapping[str, Result]) -> str:
+    """Return the figures of the check in a sentence."""
+    rates = [
+        f"{_written(pinned, *FIGURES)} ms at {pinned['offered_per_s']:,.0f}/s (modelled: {_written(slowed, *FIGURES)})"
+        for pinned, slowed in _pairs(results)
+    ]
+    replicas = len(results["check-pinned"]["sites"])
+    return f"`check-pinned`, `check-slow`: {replicas} replicas on a real core each took {' and '.join(rates)}."
