@@ -31,7 +31,7 @@ class BacklogMeter:
         self._distances_us = deque[int](maxlen=DISTANCE_SAMPLES)
         """The last round trips that may have met no queue. The shortest is the distance."""
         self._samples = 0
-        """The number of round trips that were measured while the outbox was not stuck."""
+        """The number of round trips that `_learn_distance` has judged."""
         self._taken_bytes = outbox.taken_bytes
         """The value of `Outbox.taken_bytes` when the link was last judged."""
 
@@ -44,8 +44,12 @@ class BacklogMeter:
         outbox = self._outbox
         self._rtts_us.append(rtt_us)
         if outbox.queue_bytes <= STUCK_BYTES:
-            is_idle = outbox.taken_bytes - self._taken_bytes < LARGE_BYTES
+            before_bytes = self._taken_bytes
             self._taken_bytes = outbox.taken_bytes
+            if rtt_us <= min(self._distances_us, default=rtt_us):
+                self._distances_us.append(rtt_us)
+                return 0
+            is_idle = outbox.taken_bytes - before_bytes < LARGE_BYTES
             self._learn_distance(rtt_us, is_idle=is_idle)
             if is_idle:
                 return 0
@@ -53,7 +57,7 @@ class BacklogMeter:
         return 0 if _is_near(rtt_us, distance_us) else rtt_us - distance_us
 
     def _learn_distance(self, rtt_us: int, *, is_idle: bool) -> None:
-        """Record a round trip as a possible distance, unless it may have waited in a queue that stands still.
+        """Record a longer round trip as a possible distance, unless it may have waited in a queue that stands still.
 
         Round trips are steady on a longer route, but also behind a queue that gets as many bytes as it loses. A route
         changes at once, whereas a queue builds up. So under load, steady round trips are the distance at once only
