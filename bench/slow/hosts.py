@@ -53,7 +53,7 @@ class SlowClock(trio.abc.Clock):
 
 
 class SyncTime(NamedTuple):
-    """How long a sync takes on a disk that nobody else uses."""
+    """How long a sync takes on an otherwise idle disk."""
 
     least_us: int
     us_per_mib: int

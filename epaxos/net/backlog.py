@@ -54,7 +54,7 @@ class BacklogMeter:
             if is_idle:
                 return 0
         distance_us = min(self._distances_us, default=rtt_us)
-        return 0 if _is_near(rtt_us, distance_us) else rtt_us - distance_us
+        return 0 if _is_within_a_quarter(rtt_us, distance_us) else rtt_us - distance_us
 
     def _learn_distance(self, rtt_us: int, *, is_idle: bool) -> None:
         """Record a longer round trip as a possible distance, unless it may have waited in a queue that stands still.
@@ -64,7 +64,7 @@ class BacklogMeter:
         after a jump. Otherwise few of them are recorded, and they become the distance after some 500 pings.
         """
         recent_us = list(self._rtts_us)[-STEADY_SAMPLES:]
-        is_steady = _is_near(max(recent_us), min(recent_us))
+        is_steady = _is_within_a_quarter(max(recent_us), min(recent_us))
         has_jumped = min(recent_us) > 2 * self._rtts_us[0]
         if is_steady and (is_idle or has_jumped):
             self._distances_us.clear()
@@ -73,5 +73,5 @@ class BacklogMeter:
             self._distances_us.append(rtt_us)
 
 
-def _is_near(longer_us: int, shorter_us: int) -> bool:
+def _is_within_a_quarter(longer_us: int, shorter_us: int) -> bool:
     return longer_us <= shorter_us * 5 // 4
