@@ -21,6 +21,9 @@ from epaxos.storage.damage import scan_garbage
 PACE: Final = 4
 """The number of records that are deleted for each id that executes. An id has at most two records, so deletion keeps
 up."""
+BYTES_PER_RECORD: Final = 256
+"""One more record is deleted for this many bytes by which the log grows. Otherwise many small old records would hold up
+the deletion of large later ones, and the disk would fill."""
 STEP_RECORDS: Final = 16
 """The number of records that each step may delete in addition to those of `PACE`. Steps are small, since commands wait
 for the write that deletes them."""
@@ -40,9 +43,11 @@ class Cleaner:
         """The point of compaction, as the number of an SCC, for which `_ranges` was planned."""
         self.done = 0
         """The point of compaction, as the number of an SCC, up to which no record is left to delete."""
+        self._logged_bytes = 0
+        """The size of the log at the last step."""
 
-    def step(self, gone: int, executed: int) -> Records:
-        """Return the next deletions, now that `executed` more ids have run.
+    def step(self, gone: int, executed: int, logged_bytes: int) -> Records:
+        """Return the next deletions, now that `executed` more ids have run, and the log has grown to `logged_bytes`.
 
         SCCs up to number `gone` are compacted. The record that says so must be in the same write, or an earlier one.
         Otherwise a power cut could leave a replica that offers its peers batches which it has deleted.
@@ -51,6 +56,10 @@ class Cleaner:
         ranges = self._ranges
         if not ranges:
             self._plan(gone)
+            self._logged_bytes = logged_bytes
+        grown_bytes = logged_bytes - self._logged_bytes
+        self._logged_bytes = logged_bytes
+        records_max = STEP_RECORDS + PACE * executed + grown_bytes // BYTES_PER_RECORD
         size_bytes = 0
         while ranges:
             keys = ranges.popleft()
@@ -58,7 +67,7 @@ class Cleaner:
                 records.update(self._epoch_log.compact_oldest())
                 continue
             for key, value_bytes in scan_garbage(self._epoch_log.log, *keys):
-                if len(records) >= STEP_RECORDS + PACE * executed or size_bytes >= self._step_bytes:
+                if len(records) >= records_max or size_bytes >= self._step_bytes:
                     ranges.appendleft((key, keys[1]))
                     return records
                 records[key] = None

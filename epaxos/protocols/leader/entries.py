@@ -239,6 +239,11 @@ class Entries(abc.ABC):
         """Make `index` the base. No entry up to there is in memory any more."""
         self.base = index
 
+    @property
+    def unerased(self) -> int:
+        """The number of compacted entries whose records are still on the disk."""
+        return self.base - self._erased
+
     def erase(self, count: int) -> range:
         """Return the indices of up to `count` compacted entries, oldest first. The caller deletes their records."""
         erased = range(self._erased + 1, min(self._erased + count, self.base) + 1)

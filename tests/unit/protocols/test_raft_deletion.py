@@ -9,9 +9,9 @@ import pytest
 from epaxos import cbor
 from epaxos.errors import StorageError
 from epaxos.ids import Frontier
+from epaxos.protocols.deletion_pace import ERASED_FOR_EACH
 from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now, ProtocolConfig, Start, index_id
 from epaxos.protocols.leader.entries import BASE_KEY, Base, encode_base, entry_key
-from epaxos.protocols.leader.member import ERASED_FOR_EACH
 from epaxos.protocols.leader.protocol import TICK
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import Raft
