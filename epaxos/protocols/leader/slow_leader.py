@@ -60,6 +60,8 @@ class SlowLeader:
         may break now and then."""
         self._slow_us = 0
         """The time for which `_leader` was slow, minus the time for which it was prompt. It is never below 0."""
+        self._stalled_us = 0
+        """As `_slow_us`, but for the time in which commits were slow, whichever link has delayed them."""
         self._sampled_us = 0
         self._prompt_us = 0
         """The monotonic time at which `_slow_us` was last 0."""
@@ -87,7 +89,7 @@ class SlowLeader:
             return
         if self.is_replaced():
             self._leader = state.leader
-            self._slow_us = 0
+            self._slow_us = self._stalled_us = 0
         if not state.commit < self._awaited[0] <= state.log.last:
             self._awaited = state.log.last, now_us
         if now_us > self._attempted_us + MEMORY_US:
@@ -97,6 +99,8 @@ class SlowLeader:
             self._is_padded = False
             self._received_bytes = self._largest_bytes = 0
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
+        is_stalled = state.is_outpaced(self._leader, self._commit_wait_us())
+        self._stalled_us = min(max(0, self._stalled_us + (passed_us if is_stalled else -passed_us)), PATIENCE_US)
         if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
                 self._send_padding()
@@ -132,30 +136,36 @@ class SlowLeader:
             return False
         wait_us = state.ping_us(leader)
         if now_us < self.sending_us + SLOW_US:
-            sent_us = [own.first_us for own in self.forward.open.values() if own.sent_us is not None]
-            wait_us = max(wait_us, now_us - min([self._awaited[1], *sent_us]) - state.disk.peer_us(now_us))
+            wait_us = max(wait_us, self._commit_wait_us())
         return state.is_outpaced(leader, wait_us)
+
+    def _commit_wait_us(self) -> int:
+        """Return how long the timed entry or a forwarded batch has waited for its commit, apart from the disks."""
+        now_us = self.state.now.mono_us
+        sent_us = [own.first_us for own in self.forward.open.values() if own.sent_us is not None]
+        return now_us - min([self._awaited[1], *sent_us]) - self.state.disk.peer_us(now_us)
 
     def on_message(self, event: Receive) -> None:
         """Count the bytes from a slow leader, or join another follower's attempt to replace it.
 
         Followers send each other messages only in elections, so a message from a follower shows such an attempt.
+
+        Slow commits are reason enough to join. Say that A leads five replicas and has a wide link only to B, and E is
+        down. B's own link is prompt, but C and D cannot elect a leader without B.
         """
-        if not self._slow_us:
-            return
-        if event.peer == self._leader:
-            if isinstance(batch := getattr(event.message, "payload", None), Batch):
-                self._received_bytes += len(batch.data)
-                self._largest_bytes = max(self._largest_bytes, len(batch.data))
-        elif self._slow_us >= PATIENCE_US // 2:
-            self._shun()
+        if event.peer != self._leader:
+            if max(self._slow_us, self._stalled_us) >= PATIENCE_US // 2:
+                self._shun()
+        elif self._slow_us and isinstance(batch := getattr(event.message, "payload", None), Batch):
+            self._received_bytes += len(batch.data)
+            self._largest_bytes = max(self._largest_bytes, len(batch.data))
 
     def _shun(self) -> None:
         state = self.state
         leader = self._leader
         if leader is None or self.is_replaced():
             return
-        self._slow_us = 0
+        self._slow_us = self._stalled_us = 0
         self._was_linked = leader not in state.unlinked
         # Timeouts follow the longest round trip. So hold back the slow leader's round trip until the election is over.
         self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
@@ -198,4 +208,4 @@ class SlowLeader:
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (self._leader, self._slow_us, self._attempts, self._is_padded, len(self.held))
+        return (self._leader, self._slow_us, self._stalled_us, self._attempts, self._is_padded, len(self.held))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 
 import pytest
 import trio
@@ -56,6 +57,41 @@ async def test_majority_replaces_a_slow_preferred_leader_for_good(autojump_clock
         assert max(await load(cluster, others, 45), default=0) < 30
         await trio.sleep(5)
         assert detail(cluster, "B")["leader"] not in (0, None)
+
+
+def narrow(cluster, pairs, bytes_per_s=MBIT // 4):
+    for pair in pairs:
+        wire = cluster.network.wire(*pair)
+        wire.bytes_per_s = bytes_per_s
+        wire.window_bytes = 1 << 17
+
+
+async def test_follower_with_a_wide_link_to_a_slow_leader_helps_to_replace_it(autojump_clock):
+    async with regions("raft", 5) as (cluster, (leader, near, *far, dead)):
+        await cluster.stop(dead)
+        narrow(cluster, [(leader, name) for name in far])
+        assert max(await load(cluster, [near, *far], 45), default=0) < 30
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(40))
+async def test_majority_replaces_a_leader_on_drawn_links_beside_a_second_fault(autojump_clock, seed):
+    rng = random.Random(seed)
+    protocol = rng.choice(["raft", "raft", "paxos", "vr", "zab"])
+    second = rng.choice(["none", "dead", "cut off", "narrow"])
+    async with regions(protocol, 5) as (cluster, (leader, victim, *healthy)):
+        # A leader with one wide link is in no prompt quorum.
+        for name in rng.sample([victim, *healthy], rng.choice([3, 4])):
+            pairs = rng.choice([[(leader, name)], [(leader, name), (name, leader)]])
+            narrow(cluster, pairs, MBIT // rng.choice([2, 4, 8]))
+        if second == "dead":
+            await cluster.stop(victim)
+        for name in healthy:
+            if second == "cut off":
+                cluster.network.cut(victim, name)
+            elif second == "narrow":
+                narrow(cluster, [(victim, name), (name, victim)])
+        assert max(await load(cluster, healthy, 50), default=0) < 35, (protocol, second)
 
 
 @pytest.mark.parametrize(("protocol", "fault"), [("raft", "all"), ("paxos", "into"), ("vr", "from"), ("zab", "into")])
