@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+import itertools
 
+import pytest
+import trio
+
+from tests.support.bursts import MBIT, Counts, regions, succeeds
+from tests.support.cluster import until
 from tests.support.thin import Scene, draw, play
 
 pytestmark = pytest.mark.trio
@@ -23,6 +28,48 @@ async def test_near_site_that_overloads_its_own_links_delays_no_other_keys(autoj
 async def test_site_that_overloads_its_own_links_delays_no_majority_that_only_reads(autojump_clock):
     scene = Scene(loaded="thin", writers=0, mbit=0.5, excess=1.2, kb=225, buffer_kb=4_096, barrier_s=3, load_s=50)
     assert (await play(scene)).wait_s <= 2
+
+
+class Heavy(Counts):
+    """Has a snapshot that takes minutes on a thin link."""
+
+    def save(self):
+        return [*super().save(), *[b" " * 100_000] * 60]
+
+
+@pytest.mark.slow
+async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock):
+    async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
+        cluster,
+        names,
+    ):
+        thin, healthy, returning = names
+        await cluster.stop(returning)
+        for _ in range(6):
+            await cluster.replicas[healthy].propose(b"large".ljust(700_000), writes=[b"large"])
+        for pair in itertools.permutations(names, 2):
+            if thin in pair:
+                cluster.network.wire(*pair).bytes_per_s = MBIT // 4
+        cluster.network.cut(healthy, returning)
+        cluster.launch(returning)
+        await until(lambda: f"MB from {thin}" in str(cluster.events(returning, "fetching")))
+        cluster.network.heal()
+        await trio.sleep(3)
+        outcomes = []
+
+        async def write(name, key, size_bytes):
+            is_done = await succeeds(cluster.replicas[name].propose(key.ljust(size_bytes), writes=[key]))
+            if name == healthy:
+                outcomes.append(is_done)
+
+        async with trio.open_nursery() as nursery:
+            for at in range(30):
+                nursery.start_soon(write, healthy, b"%d" % at, 64_000)
+                for name in names:  # the hot key makes the protocol ask for a fixed quorum
+                    nursery.start_soon(write, name, b"hot", 0)
+                await trio.sleep(1)
+        assert all(outcomes)
+        assert cluster.events(thin, "change_postponed") or cluster.events(healthy, "change_postponed")
 
 
 @pytest.mark.parametrize(
