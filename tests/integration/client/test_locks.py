@@ -9,13 +9,15 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.client import Client
-from epaxos.client.lock import ASK_EVERY_S, Held
+from epaxos.client.lock import ASK_EVERY_S, RELEASE, RENEWALS, TAKE, Held, hold
 from epaxos.config import Config
-from epaxos.errors import LockLost
+from epaxos.errors import LockLost, Unknown
 from tests.conftest import ClusterText
 from tests.support.cluster import ROUND_US
 from tests.support.gateway import Sites, open_sites
+from tests.support.silence import world
 
+__all__ = ["world"]  # the fixture
 pytestmark = pytest.mark.trio
 TTL_S = 10.0
 
@@ -71,7 +73,7 @@ async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
     lost_s: list[float] = []
     held: list[Held] = []
 
-    async def hold() -> None:
+    async def holder() -> None:
         async with client(site, "CA", only=True) as kv:
             with pytest.raises(LockLost, match="job"):
                 async with kv.lock("job", ttl=TTL_S) as mine:
@@ -80,7 +82,7 @@ async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
             lost_s.append(trio.current_time())
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(hold)
+        nursery.start_soon(holder)
         await trio.sleep(5)
         assert held
         await site.cluster.stop("CA", cancel=True)
@@ -91,6 +93,48 @@ async def test_a_dead_holder_learns_of_it_no_later_than_others_get_the_lock(
             assert taken_s - died_s <= TTL_S + ASK_EVERY_S + 3 * ROUND_US / 1e6
             assert lost_s and lost_s[0] <= taken_s
             assert held[0].is_lost
+
+
+@pytest.mark.parametrize("retry_ms", [0, 1_000, 30_000])
+@pytest.mark.parametrize(
+    ("fault", "outage_s"),
+    [
+        ("cut_off", 7),
+        *(
+            pytest.param(fault, outage_s, marks=pytest.mark.slow)
+            for fault in ("cut_off", "freeze", "hang_disk")
+            for outage_s in (2, 5, 9, 12, 25)
+        ),
+    ],
+)
+async def test_late_renewal_never_shortens_a_lock(autojump_clock, world, retry_ms, fault, outage_s):
+    """A renewal stays at the holder's replica during an outage, and executes after those at another replica."""
+    async with world.client(retry_ms=retry_ms) as kv, world.client("IR") as other, kv.lock("job", ttl=TTL_S):
+        await trio.sleep(TTL_S / RENEWALS - 0.5)
+        getattr(world, fault)("CA")
+        await trio.sleep(outage_s)
+        world.heal("CA")
+        for _ in range(10):
+            await trio.sleep(0.3)
+            assert await other.ttl("job") > TTL_S / 2
+
+
+async def test_lock_is_not_taken_again_while_its_release_may_execute(autojump_clock):
+    """The first reply comes after the TTL. The release that follows could delete the lock of a second attempt."""
+    scripts = []
+
+    async def execute(name, script, *args):
+        scripts.append(script)
+        if script == RELEASE:
+            raise Unknown("the connection was lost")
+        if len(scripts) == 1:
+            await trio.sleep(TTL_S + 1)
+        return [1, len(scripts)]
+
+    with pytest.raises(Unknown):
+        async with hold(execute, "job", TTL_S, None, None):
+            pass
+    assert scripts.count(TAKE) == 1
 
 
 async def test_who_gives_up_waiting_leaves_nothing_behind(site: Sites, autojump_clock: MockClock) -> None:
