@@ -10,6 +10,8 @@ import trio.testing
 from trio.testing import MockClock
 
 from epaxos.errors import Rejected, Unknown
+from epaxos.kv.server.connection import BEHIND_BYTES
+from epaxos.net.endpoint import READ_BYTES
 from tests.support.fake_replica import request
 from tests.support.gateway import NULL, Site, said, settled
 
@@ -246,14 +248,15 @@ async def test_a_client_that_sends_on_while_it_waits_is_not_read_for_ever(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(site.gateway.serve, theirs)
         await mine.send_all(request(b"BLPOP", b"l", b"0"))
+        echo = request(b"ECHO", b"x" * 500)
         sent = 0
         with trio.move_on_after(1):
             while True:
-                await mine.send_all(request(b"PING") * 100)
-                sent += 100
-        assert 0 < sent * len(request(b"PING")) < 1 << 18
+                await mine.send_all(echo * 10)
+                sent += 10
+        assert BEHIND_BYTES <= sent * len(echo) < BEHIND_BYTES + READ_BYTES
         await site.ask("rpush l a")
-        expected = popped("l", "a") + b"+PONG\r\n" * sent
+        expected = popped("l", "a") + b"$500\r\n%b\r\n" % (b"x" * 500) * sent
         received = b""
         while len(received) < len(expected):
             received += await mine.receive_some()

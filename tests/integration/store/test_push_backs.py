@@ -125,6 +125,24 @@ async def test_a_stop_waits_for_a_slow_pop(autojump_clock, world, slow_s):
     assert "elements_lost" not in world.said.getvalue()
 
 
+@pytest.mark.parametrize("after", ["", "incr n", "set k LARGE"])
+@pytest.mark.parametrize("before", ["", "incr n", "MANY", "set k LARGE; set k LARGE", "incr n; memory usage n"])
+async def test_no_element_goes_to_a_client_that_left_in_a_pipeline(autojump_clock, world, before, after):
+    """Commands before a pop can make the gateway stop reading. It must read again to notice the end."""
+    text = "; ".join(filter(None, (before, "brpop jobs 0", after)))
+    worker = world.call("CA")
+    await worker.send_all(words(text.replace("MANY", "; ".join(["incr n"] * 1_100)).replace("LARGE", "x" * 300_000)))
+    with trio.move_on_after(3):
+        await receive_rest(worker)
+    assert len(world.gateways["CA"].blocked_clients) == 1
+    await worker.aclose()
+    await trio.sleep(1)
+    assert len(world.gateways["CA"].blocked_clients) == 0
+    await ask(world.call("VA"), "rpush jobs job")
+    await trio.sleep(1)
+    assert await ask(world.call("VA"), "llen jobs") == ONE
+
+
 async def test_a_stop_pushes_back_an_element_behind_a_missing_reply(autojump_clock, nursery):
     site = Site(nursery)
     await site.ask("rpush jobs job")
