@@ -1,6 +1,6 @@
 """Failure detection: tell a failed replica from a slow command, a slow link or a slow cluster.
 
-A missing reply only raises a suspicion. The client then *probes* the suspect: it sends a question over a new
+A missing reply only raises a suspicion. The client then *probes* the suspect: it sends a question over another
 connection. A little later it also probes all other replicas. It fails over if another replica serves and the suspect
 does not. `docs/decisions/store.md` gives the reasons.
 """
@@ -36,7 +36,7 @@ leaves a cut-off replica only once that replica has noticed that it is cut off.
 """
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
-"""Ask a replica over a new connection. Return the connection if the replica serves. Raises TooManyClients."""
+"""Ask a replica over an idle connection. Return the connection if the replica serves. Raises TooManyClients."""
 
 
 def serves(reply: Any) -> bool:
@@ -53,8 +53,17 @@ class Verdict(NamedTuple):
     """If the suspect failed, a connection to the replica that served first, if any. The caller uses or closes it."""
 
 
-async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], others: Iterable[ReplicaId]) -> Verdict:
-    """Probe the suspect with `question`, and the other replicas unless it answers soon."""
+async def examine(
+    probe: Probe,
+    suspect: ReplicaId,
+    question: tuple[str, ...],
+    others: Iterable[ReplicaId],
+    keep: Callable[[Link], None],
+) -> Verdict:
+    """Probe the suspect with `question`, and the other replicas unless it answers soon.
+
+    If the suspect passes, `keep` gets the connection to it.
+    """
     began_s = trio.current_time()
     verdict = Verdict()
 
@@ -79,7 +88,7 @@ async def examine(probe: Probe, suspect: ReplicaId, question: tuple[str, ...], o
         except TooManyClients:
             return True
         if link is not None:
-            links.append(link)
+            keep(link)
         return link is not None
 
     links: list[Link] = []

@@ -103,6 +103,31 @@ async def test_a_blocking_command_waits_only_at_a_live_replica(autojump_clock: M
             await kv.execute("BLPOP", "jobs", 0)
 
 
+@pytest.mark.parametrize("timeout_s", [2, 40])
+async def test_blocked_client_probes_over_one_connection(autojump_clock, world, timeout_s):
+    """Each new connection may cost the replica a TLS handshake."""
+    gateway = world.gateways["CA"]
+    async with world.client(retry_ms=0) as kv:
+        for _ in range(40 // timeout_s):
+            assert await kv.execute("BLPOP", "jobs", timeout_s) is None
+        assert gateway.traffic.connections <= 4
+        await trio.sleep(10)
+        assert gateway.connections == 1
+
+
+@pytest.mark.parametrize(("fault", "within_s"), [("freeze", 3), ("cut_off", 15), ("hang_disk", 15)])
+async def test_long_blocked_client_leaves_a_failed_replica(autojump_clock, world, nursery, fault, within_s):
+    async def fail():
+        await trio.sleep(20)
+        getattr(world, fault)("CA")
+        await ask(world.call("VA"), "xadd events 1-1 n 1")
+
+    async with world.client() as kv:
+        nursery.start_soon(fail)
+        with trio.fail_after(20 + within_s):
+            assert await kv.execute("XREAD", "BLOCK", 0, "STREAMS", "events", 0)
+
+
 async def test_a_command_ends_when_all_replicas_are_frozen(autojump_clock: MockClock, world: World) -> None:
     async with world.client(retry_ms=5_000) as kv:
         await kv.ping()
