@@ -8,6 +8,7 @@ import gc
 import multiprocessing
 import socket
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -313,3 +314,28 @@ def test_each_client_takes_ttl_s_for_a_lock(kind, path: Path) -> None:
                 pass
         else:
             trio.run(elect) if kind is Client else asyncio.run(elect())
+
+
+def test_polling_a_quiet_watch_under_asyncio_keeps_no_memory(path, monkeypatch):
+    monkeypatch.setattr(Client, "watch", lambda self, prefix: _Told())
+
+    async def poll(changes, times):
+        for _ in range(times):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await anext(changes)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    async def growth():
+        async with epaxos.AsyncioClient(path) as kv, kv.watch("k") as changes:
+            for _ in _Told().left:
+                await anext(changes)
+            before = await poll(changes, 100)
+            return await poll(changes, 500) - before
+
+    tracemalloc.start()
+    try:
+        assert asyncio.run(growth()) < 100_000
+    finally:
+        tracemalloc.stop()
