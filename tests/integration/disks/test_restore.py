@@ -7,6 +7,7 @@ import shutil
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -312,7 +313,11 @@ def test_a_skip_omits_the_retries_and_keeps_the_other_ids():
     logged = [LoggedBatch(0, 0, batch) for batch in batches]
 
     def state(*ids):
-        backup = Backup(None, tuple, lambda: ((Standing.DECIDED, each) for each in logged))
+        backup = Backup(
+            SimpleNamespace(history=None, snapshot_manifest=None),
+            tuple,
+            lambda: ((Standing.DECIDED, each) for each in logged),
+        )
         skipping, machine = Skipping(backup, ids, secret, force=False), History()
         applier = Applier(machine=OpaqueMachine(machine), log=MemoryDisk(), recall=None)
         for each in logged:
