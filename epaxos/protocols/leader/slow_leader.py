@@ -99,7 +99,8 @@ class SlowLeader:
             self._is_padded = False
             self._received_bytes = self._largest_bytes = 0
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
-        is_stalled = state.is_outpaced(self._leader, self._commit_wait_us())
+        # Only peers have a pong, so a leader never finds reason to shun itself.
+        is_stalled = self._leader in state.pong_us and state.is_outpaced(self._leader, self._commit_wait_us())
         self._stalled_us = min(max(0, self._stalled_us + (passed_us if is_stalled else -passed_us)), PATIENCE_US)
         if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
