@@ -123,6 +123,7 @@ def open_hosts(factor: int, replicas: int) -> Iterator[Hosts]:
         library = Path(directory, "clock.so")
         sync = SyncTime.measured()
         _compile(library, factor, sync)
+        _check_preload(library)
         yield Hosts(factor, library, sync)
 
 
@@ -154,3 +155,14 @@ def _compile(library: Path, factor: int, sync: SyncTime) -> None:
         raise ConfigError(f"{failed}\n{error.stderr}".strip()) from None
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"{failed}: {error}") from None
+
+
+def _check_preload(library: Path) -> None:
+    """Raise ConfigError if the loader skips the library. The replicas would run at full speed on slowed links."""
+    line = ["env", f"LD_PRELOAD={library}", "cat", "/proc/self/maps"]
+    mapped = subprocess.run(line, capture_output=True, check=False, timeout=_COMPILE_WITHIN_S).stdout
+    if library.name.encode() not in mapped:
+        raise ConfigError(
+            f"--slow cannot load its library from {library.parent.parent}: set TMPDIR to a directory"
+            " that is not mounted with noexec, and has no space or colon in its path"
+        )

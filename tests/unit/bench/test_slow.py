@@ -97,6 +97,16 @@ def test_the_library_lets_no_wait_thread_or_sync_outrun_the_slow_clock(monkeypat
     assert time.monotonic() - began_s >= 20 * sum(took_s.values())
 
 
+@pytest.mark.slow
+def test_a_library_that_cannot_be_preloaded_is_refused(monkeypatch, tmp_path):
+    (folder := tmp_path / "with space").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(folder))
+    monkeypatch.setattr(hosts.SyncTime, "measured", lambda: hosts.SyncTime(least_us=1, us_per_mib=1))
+    with pytest.raises(ConfigError, match="TMPDIR"), hosts.open_hosts(2, replicas=1):
+        pass
+    assert not list(folder.iterdir())
+
+
 async def echoed(data):
     async def echo(stream):
         async with stream:
