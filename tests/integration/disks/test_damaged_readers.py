@@ -80,3 +80,22 @@ async def test_without_a_quorum_only_a_reader_that_follows_waits_on(autojump_clo
         await cluster.start("VA")
         with pytest.raises(epaxos.LogTruncated, match="repair"):
             await entries.poll(120)
+
+
+class Unsaved(epaxos.StateMachine):
+    def apply(self, command):
+        return b""
+
+
+class Unsavable(History):
+    def save(self):
+        raise OSError("a bug")
+
+
+@pytest.mark.parametrize("machine", [Unsaved, Unsavable])
+async def test_no_reader_waits_for_a_repair_whose_snapshot_fails(autojump_clock, cluster_text, machine):
+    async with running(small(cluster_text(3)), machine) as cluster:
+        await write(ca := cluster.replicas["CA"], [0])
+        await damage(cluster, 0)
+        with pytest.raises(epaxos.StorageError, match="fails its checksum"):
+            await ca.log("").poll(60)
