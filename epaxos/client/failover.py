@@ -7,6 +7,7 @@ does not. `docs/decisions/store.md` gives the reasons.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -34,6 +35,9 @@ ROLE: Final = ("INFO", "replication")
 The replica answers it alone, so large values on the peer links cannot delay the reply. The drawback is that the client
 leaves a cut-off replica only once that replica has noticed that it is cut off.
 """
+ROLE_AND_ROOM: Final = (*ROLE, "clients")
+"""As `ROLE`, for a probe whose connection may be kept. It also asks how full the replica's port is."""
+_CLIENTS: Final = re.compile(rb"connected_clients:(\d+)\s+maxclients:(\d+)")
 
 Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
 """Ask a replica over an idle connection. Return the connection if the replica serves. Raises TooManyClients."""
@@ -42,6 +46,15 @@ Probe = Callable[[ReplicaId, tuple[str, ...]], Awaitable[Link | None]]
 def serves(reply: Any) -> bool:
     """True if this reply to `QUESTION` or `ROLE` is that of a replica that serves."""
     return isinstance(reply, int) or (isinstance(reply, bytes) and b"role:slave" not in reply)
+
+
+def has_room(reply: Any) -> bool:
+    """True if this reply to `ROLE_AND_ROOM` shows that a kept connection keeps no other client out.
+
+    At most a quarter of the port may be in use, since the users with the role `read` get only half of it.
+    """
+    found = _CLIENTS.search(reply) if isinstance(reply, bytes) else None
+    return found is not None and 4 * int(found[1]) <= int(found[2])
 
 
 class Verdict(NamedTuple):

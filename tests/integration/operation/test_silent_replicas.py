@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 import trio
@@ -113,6 +114,35 @@ async def test_blocked_client_probes_over_one_connection(autojump_clock, world, 
         assert gateway.traffic.connections <= 4
         await trio.sleep(10)
         assert gateway.connections == 1
+
+
+async def test_probes_of_blocked_clients_leave_room_for_other_clients(autojump_clock, world):
+    config = world.cluster.config
+    world.gateways["CA"].reload(replace(config, limits=replace(config.limits, connections=8)))
+
+    async def work():
+        async with world.client(retry_ms=0) as kv:
+            assert await kv.execute("BLPOP", "jobs", 20)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(5):
+            nursery.start_soon(work)
+            await trio.sleep(1.03)
+        assert await ask(world.call("CA"), "rpush jobs a b c d e") == b":5\r\n"
+
+
+async def test_probes_beside_a_large_command_use_new_connections(autojump_clock, world):
+    """Only a new connection learns that a long read occupies a replica, so that the read must not go to the next."""
+    gateway = world.gateways["CA"]
+    async with world.client() as kv:
+        await kv.set("k", "opens the session")
+        for name in world.wires:
+            world.hang_disk(name)
+        with trio.move_on_after(2.2):
+            await kv.set("k", bytes(20_000))
+        assert gateway.traffic.connections >= 4
+        for name in world.wires:
+            world.heal(name)
 
 
 @pytest.mark.parametrize(("fault", "within_s"), [("freeze", 3), ("cut_off", 15), ("hang_disk", 15)])
