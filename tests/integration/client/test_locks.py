@@ -119,6 +119,13 @@ async def test_late_renewal_never_shortens_a_lock(autojump_clock, world, retry_m
             assert await other.ttl("job") > TTL_S / 2
 
 
+async def test_renewal_gives_a_persisted_lock_its_ttl_back(autojump_clock, site):
+    async with client(site, "CA") as kv, kv.lock("job", ttl=TTL_S):
+        assert await kv.execute("PERSIST", "job")
+        await trio.sleep(TTL_S / 2)
+        assert await kv.ttl("job") > 0
+
+
 async def test_lock_is_not_taken_again_while_its_release_may_execute(autojump_clock):
     """The first reply comes after the TTL. The release that follows could delete the lock of a second attempt."""
     scripts = []
