@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import ClassVar, Protocol as Interface
 
 from epaxos.engine.submission import Waiter
@@ -84,3 +85,27 @@ class Pending:
         if self.unanswered:
             self.drop()
             dispatcher.cancel(self)
+
+
+class Afterwards(Pending):
+    """Stands among the pending replies, and calls `then` once those before it are there, or the client has gone.
+
+    The argument of `then` is True in the second case.
+    """
+
+    __slots__ = ("_then",)
+
+    says_state: ClassVar[bool] = False
+
+    def __init__(self, connection: Outlet, then: Callable[[bool], None]) -> None:
+        super().__init__(connection, 0, 0)
+        self._then = then
+
+    def take(self, parts: list[bytes]) -> int:
+        """See `Pending.take`."""
+        self._then(False)
+        return 0
+
+    def leave(self, dispatcher: Canceller) -> None:
+        """See `Pending.leave`."""
+        self._then(True)

@@ -141,7 +141,7 @@ class Transactions:
         self._queue, self._lost = [*unpack_commands(packed.packed)], False
         return _OK.reply + _QUEUED.reply * packed.commands, 1 + packed.commands, self._exec(last)
 
-    def forget(self) -> list[Step]:
+    def forget(self) -> list[Unheard]:
         """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
         self._queue, self._watch_failed = None, False
         keys, watcher = list(self._watched), self._watcher
@@ -205,9 +205,9 @@ class Transactions:
         command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
         if refused := too_large(command, self._limits):
             return [*self.forget(), refused]
-        self._queue = None
-        self._watched.clear()
-        return [Packed(pack_commands(self._secret, [command]), 1)]
+        # An EXEC that runs removes the marks. At the memory limit none runs, and each attempt would add marks for ever.
+        unwatch = [each._replace(if_failed=True) for each in self.forget()]
+        return [Packed(pack_commands(self._secret, [command]), 1), *unwatch]
 
     def _discard(self, item: Local) -> list[Step]:
         return [_DISCARD_ALONE] if self._queue is None else [*self.forget(), _OK]

@@ -190,6 +190,32 @@ async def test_exec_does_nothing_after_watch_with_unknown_outcome(retries: int) 
         await expect(alice, "watch a; multi; set a 2; exec", replies=OK * 2 + QUEUED + b"*1\r\n+OK\r\n")
 
 
+@pytest.mark.parametrize("error", [Rejected("no_memory"), Rejected("no_quorum"), Unknown("no result"), None])
+@pytest.mark.parametrize("command", ["set a 1", "publish news hello"])
+async def test_an_exec_that_does_not_run_leaves_no_marks(error: Rejected | Unknown | None, command: str) -> None:
+    """Without an error, the client leaves before its EXEC is proposed."""
+    replica = FakeReplica()
+    unmarked = replica.kv.digest()
+    async with connected(replica) as client:
+        await expect(client, f"watch a b; multi; {command}", replies=OK * 2 + QUEUED)
+        replica.holding = True
+        await client.send_all(words("exec"))
+        await settled()
+        replica.holding = False
+        if error is not None:
+            replica.fail(1, error)
+            assert (await client.receive_some()).startswith(b"-")
+            assert replica.kv.digest() == unmarked
+    assert replica.kv.digest() == unmarked
+
+
+async def test_an_exec_that_runs_needs_no_further_command() -> None:
+    replica = FakeReplica()
+    async with connected(replica) as client:
+        await expect(client, "watch a; multi; set a 1; exec", replies=OK * 2 + QUEUED + b"*1\r\n+OK\r\n")
+    assert replica.commands == 2
+
+
 async def replies_to(client: trio.abc.Stream, text: str) -> bytes:
     await client.send_all(words(text))
     await settled()
