@@ -1,0 +1,67 @@
+"""`serve_clients` at a replica that fetches a snapshot, and so gets a new machine."""
+
+from __future__ import annotations
+
+import weakref
+from functools import partial
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import serve_clients
+from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.cluster import KIB, cut_off, place, set_world, small, until
+from tests.support.gateway import Site, ask, expect, receive_rest, words
+
+pytestmark = pytest.mark.trio
+
+
+async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster_text) -> None:
+    config = small(cluster_text(3))
+    stopping = trio.Event()
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    connect = partial(trio.open_tcp_stream, *listener.socket.getsockname())
+    states: list[weakref.ref[object]] = []
+
+    def new_machine() -> Kv:
+        assert not any(state() for state in states), "the old state is freed first"
+        states.append(weakref.ref((machine := Kv()).notifications))
+        return machine
+
+    async with open_cluster(config, Kv) as cluster, trio.open_nursery() as others:
+        set_world(cluster)
+        await cluster.start("CA", "VA")
+        writer = await Site(others, cluster.replicas["CA"]).connect()
+        with trio.fail_after(600):
+            async with epaxos.open_replica(machine=new_machine, **place(cluster, "IR")) as ir:
+                async with trio.open_nursery() as serving:
+                    serving.start_soon(
+                        partial(serve_clients, ir, [listener], limits=config.limits, until=stopping.wait)
+                    )
+                    idle = await connect()
+                    await expect(idle, "set a 1", replies=b"+OK\r\n")
+                    cut_off(cluster, "IR")
+                    await trio.sleep(30)
+                    await expect(writer, "rpush jobs first", replies=b":1\r\n")
+                    for _ in range(50):
+                        await ask(writer, "set padding", bytes(8 * KIB))
+                    cluster.network.heal()
+                    await until(lambda: len(states) == 2)
+                    worker = await connect()
+                    subscriber = await connect()
+                    assert await receive_rest(idle) == b""
+                    assert b"first" in await ask(worker, "blpop jobs 5")
+                    assert b"subscribe" in await ask(subscriber, "subscribe news")
+                    await worker.send_all(words("blpop jobs 0"))
+                    await trio.sleep(1)
+                    await expect(writer, "rpush jobs second; publish news hello", replies=b":1\r\n:0\r\n")
+                    assert b"second" in await worker.receive_some()
+                    assert b"hello" in await subscriber.receive_some()
+                    stopping.set()
+                with pytest.raises(OSError):
+                    await connect()
+        for stream in idle, worker, subscriber:
+            await stream.aclose()
+        others.cancel_scope.cancel()
