@@ -153,6 +153,9 @@ class LiveStore(Store):
         The owner calls this periodically.
         """
 
+    def reclaim(self) -> None:
+        """Begin to free the space of deleted records, which may otherwise wait for further writes."""
+
     @property
     @abc.abstractmethod
     def reached(self) -> int:

@@ -9,6 +9,7 @@ import resource
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -287,6 +288,25 @@ async def test_at_map_bytes_a_replica_takes_reads_and_writes_once_the_limit_is_r
         assert replica.status()["disk"]["shortage"] == 0
         assert replica.status()["executed"] == written + 1, "reads of one key are not logged"
         assert replica.status()["unlogged_reads"] == 1
+
+
+async def test_writes_resume_once_a_snapshot_that_filled_the_disk_is_deleted(alone: Config, tmp_path: Path) -> None:
+    """While writes are refused, nothing else pushes the deletions out of the write-ahead log."""
+
+    class Large(Register):
+        def save(self) -> list[bytes]:
+            return [bytes(50_000)] * 1_000
+
+    small = replace(alone, limits=replace(alone.limits, map_bytes=1 << 25))
+    async with epaxos.open_replica(small, "CA", Large(), data=tmp_path) as replica:
+        with pytest.raises(epaxos.Refused, match=r"would use up limits\.reserve_bytes"):
+            await replica.snapshot(fresh=True)
+        with trio.fail_after(WITHIN_S):
+            while True:
+                with suppress(epaxos.Rejected):
+                    assert await replica.propose(b"a=1", writes=[b"a"]) == b"1"
+                    break
+                await trio.sleep(0.05)
 
 
 async def test_a_replica_warns_and_refuses_writes_before_the_file_size_limit(alone: Config, tmp_path: Path) -> None:
