@@ -1,4 +1,4 @@
-"""`serve_clients` at a replica that fetches a snapshot, and so gets a new machine."""
+"""`serve_clients` at a real replica, which fetches snapshots and has a memory limit."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import trio
 import epaxos
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
+from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import KIB, cut_off, place, set_world, small, until
 from tests.support.gateway import Site, ask, expect, receive_rest, words
@@ -65,3 +66,29 @@ async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster
         for stream in idle, worker, subscriber:
             await stream.aclose()
         others.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("has_factory", [False, True])
+async def test_the_client_that_holds_most_is_closed_at_the_memory_limit(
+    autojump_clock, cluster_text, monkeypatch: pytest.MonkeyPatch, has_factory: bool
+) -> None:
+    for name, value in (("MEASURE_EVERY_S", 0), ("SURVEY_EVERY_S", 0), ("SURVEY_SHARE", float("inf"))):
+        monkeypatch.setattr(memory_limit, name, value)
+    monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: 0)
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(KIB, 0, 0))
+    config = small(cluster_text(1), memory_bytes=1024 * KIB)
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    connect = partial(trio.open_tcp_stream, *listener.socket.getsockname())
+    async with (
+        open_cluster(config, Kv) as cluster,
+        epaxos.open_replica(machine=Kv if has_factory else Kv(), **place(cluster, "CA")) as replica,
+        trio.open_nursery() as serving,
+    ):
+        serving.start_soon(partial(serve_clients, replica, [listener], limits=config.limits))
+        async with await connect() as greedy, await connect() as modest:
+            with trio.fail_after(60):
+                await expect(greedy, "multi", (b"set", b"a", bytes(60 * KIB)), replies=b"+OK\r\n+QUEUED\r\n")
+                monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(1024 * KIB, 0, 0))
+                await expect(modest, "get a", replies=b"$-1\r\n")
+                assert await receive_rest(greedy) == b""
+        serving.cancel_scope.cancel()
