@@ -152,6 +152,8 @@ class EpochLog:
         self.following = None
         if epoch.votes:
             self.running, self.executor = self.build(epoch)
+            if (previous := self._protocols.get(epoch.number - 1)) is not None:
+                self.running.carry_over_hints(previous)
             self._protocols[epoch.number] = self.running
         else:
             self.running = NoProtocol()

@@ -155,3 +155,24 @@ async def test_follower_that_shuns_alone_soon_returns_although_another_link_was_
                 wire.delay_us = delay_ms * 1_000
             await trio.sleep(seconds)
         assert not await load(cluster, [follower], 1, 10)
+
+
+async def test_replaced_leader_gets_its_read_lease_back_but_does_not_lead_again(autojump_clock):
+    async with regions("raft", preferred="A") as (cluster, (leader, *others)):
+        await cluster.replicas[leader].local_reads([""])
+        await degrade(cluster, "from", leader)
+        epoch = cluster.replicas["B"].members()["epoch"]
+        assert max(await load(cluster, others, 75), default=0) < 30
+        assert cluster.replicas["B"].members()["epoch"] > epoch
+        assert detail(cluster, "B")["leader"] not in (0, None)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(16))
+async def test_drawn_slow_leader_stays_replaced_beside_local_reads(autojump_clock, seed):
+    rng = random.Random(seed)
+    protocol = rng.choice(["raft", "paxos", "vr", "zab"])
+    async with regions(protocol, rng.choice([3, 5]), preferred="A") as (cluster, (leader, *others)):
+        await cluster.replicas[leader].local_reads([""], at=rng.choice([(), leader]))
+        await degrade(cluster, rng.choice(["from", "from", "into", "around"]), leader)
+        assert max(await load(cluster, others, 100), default=0) < 35, protocol
