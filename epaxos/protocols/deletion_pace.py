@@ -1,4 +1,4 @@
-"""How many compacted instances a protocol deletes from the disk while new ones execute."""
+"""How fast a protocol deletes compacted instances from the disk: as new ones execute, and by a timer."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ It is above 1, so that deletion keeps up. If it is too large, syncs take longer 
 """
 OVERDUE_MAX: Final = 4096
 """The most overdue instances that one step deletes. Commands wait for the write of that step."""
+ERASE: Final = "erase"
+ERASE_US: Final = 1_000_000
+"""The time between two deletions of `erased_entries` by the timer `ERASE`. A full disk refuses writes, so deletions
+that only followed executions would never free it."""
 
 
 class DeletionPace:

@@ -4,8 +4,9 @@ An *epoch* is a period with one protocol and one set of voters, and a *Stop* is 
 batches are those that a learner has copied from a peer. An *SCC* is a group of commands that execute together, and SCCs
 are numbered in the order of their execution.
 
-`Engine._write` calls the `Cleaner` in turns that execute commands, and writes the deletions with the applied record. An
-epoch's own record is deleted last, so that a restart still finds the epoch whose other records remain.
+`Engine._write` calls the `Cleaner` in turns that execute commands, and writes the deletions with the applied record.
+While the disk is full, every turn calls it. An epoch's own record is deleted last, so that a restart still finds the
+epoch whose other records remain.
 """
 
 from __future__ import annotations

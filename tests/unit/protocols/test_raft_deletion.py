@@ -9,7 +9,7 @@ import pytest
 from epaxos import cbor
 from epaxos.errors import StorageError
 from epaxos.ids import Frontier
-from epaxos.protocols.deletion_pace import ERASED_FOR_EACH
+from epaxos.protocols.deletion_pace import ERASE_US, ERASED_FOR_EACH
 from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now, ProtocolConfig, Start, index_id
 from epaxos.protocols.leader.entries import BASE_KEY, Base, encode_base, entry_key
 from epaxos.protocols.leader.protocol import TICK
@@ -21,11 +21,11 @@ from epaxos.testing.byhand import ByHand, append
 from tests.unit.protocols.raft_by_hand import elected, led, raft, silence
 
 
-def _executes(cluster: ByHand, commands: int, at: int = 0) -> None:
+def _executes(cluster: ByHand, commands: int, at: int = 0, heal_us: int = 5_000_000) -> None:
     for _ in range(commands):
         cluster.submit(at, append("k", "x"))
         cluster.settle()
-    cluster.heal()
+    cluster.heal(heal_us)
 
 
 def _tell(cluster: ByHand, i: int, event: Event) -> None:
@@ -52,11 +52,21 @@ def test_compacted_raft_entries_are_deleted_a_few_at_a_time_as_later_entries_exe
     assert _entries(cluster, 1) == list(range(1, 11))
     assert raft(cluster, 1).recall(index_id(8)) is not None, "it goes with the next execution"
     for executed in range(1, 7):
-        _executes(cluster, 1)
+        _executes(cluster, 1, heal_us=ERASE_US // 5)
         assert _entries(cluster, 1) == list(range(min(ERASED_FOR_EACH * executed, 8) + 1, 11 + executed))
         assert raft(cluster, 1).recall(index_id(8)) is None
         assert raft(cluster, 1).recall(index_id(9)) is not None
     assert _entries(cluster, 0) == list(range(1, 17)), "the others keep theirs"
+
+
+def test_timer_deletes_compacted_entries_only_once_an_execution_has_recorded_the_compaction():
+    cluster = led()
+    _executes(cluster, 9)
+    _tell(cluster, 1, Compact(low_watermark=8))
+    cluster.heal(3 * ERASE_US)
+    assert _entries(cluster, 1) == list(range(1, 11))
+    _executes(cluster, 1, heal_us=3 * ERASE_US)
+    assert _entries(cluster, 1) == [9, 10, 11]
 
 
 def test_raft_entries_dropped_from_memory_stay_readable_on_disk_until_compaction() -> None:
