@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -207,6 +208,32 @@ async def test_an_exec_that_does_not_run_leaves_no_marks(error: Rejected | Unkno
             assert (await client.receive_some()).startswith(b"-")
             assert replica.kv.digest() == unmarked
     assert replica.kv.digest() == unmarked
+
+
+async def test_no_marks_outlast_a_connection_whatever_is_refused() -> None:
+    texts = "watch a", "watch a b", "multi", "get a", "exec", "multi; get b; exec", "discard", "unwatch", "reset"
+    for seed in range(100):
+        rng = random.Random(seed)
+        replica = FakeReplica(holding=True)
+        unmarked = replica.kv.digest()
+        done = 0
+
+        def settle(replica: FakeReplica = replica, rng: random.Random = rng) -> None:
+            nonlocal done
+            for at, each in enumerate(replica.submitted[done:], done):
+                done = at + 1
+                if each.waiter is NO_CLIENT or (each.waiter not in replica.cancelled and rng.random() < 0.6):
+                    replica.answer(at)
+                elif each.waiter not in replica.cancelled:
+                    replica.fail(at, Rejected("no_memory"))
+
+        async with connected(replica) as client:
+            for _ in range(5):
+                settle()
+                await client.send_all(words("; ".join(rng.choices(texts, k=3))))
+                await settled()
+        settle()
+        assert replica.kv.digest() == unmarked, seed
 
 
 async def test_an_exec_that_runs_needs_no_further_command() -> None:
