@@ -19,10 +19,25 @@ from tests.support.gateway import Site, ask, expect, receive_rest, words
 pytestmark = pytest.mark.trio
 
 
+class Counting:
+    """A program's own listener, such as one that adds TLS."""
+
+    def __init__(self, listener):
+        self.socket = listener.socket
+        self.aclose = listener.aclose
+        self.accepted = 0
+        self._listener = listener
+
+    async def accept(self):
+        stream = await self._listener.accept()
+        self.accepted += 1
+        return stream
+
+
 async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster_text) -> None:
     config = small(cluster_text(3))
     stopping = trio.Event()
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    listener = Counting(*await trio.open_tcp_listeners(0, host="127.0.0.1"))
     connect = partial(trio.open_tcp_stream, *listener.socket.getsockname())
     states: list[weakref.ref[object]] = []
 
@@ -60,6 +75,7 @@ async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster
                     await expect(writer, "rpush jobs second; publish news hello", replies=b":1\r\n:0\r\n")
                     assert b"second" in await worker.receive_some()
                     assert b"hello" in await subscriber.receive_some()
+                    assert listener.accepted >= 2
                     stopping.set()
                 with pytest.raises(OSError):
                     await connect()
