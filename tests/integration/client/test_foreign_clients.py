@@ -175,7 +175,7 @@ def test_a_stale_read_has_one_form_in_all_clients(path: Path, monkeypatch: pytes
 
 async def _lend_once(self: Client, *words: object) -> object:
     """Give a lock to the first who asks, and take it away at the first renewal."""
-    if "'NX'" not in str(words[1]):
+    if words[1] != TAKE:
         return 0
     self.given = getattr(self, "given", 0) + 1
     return [1, 7] if self.given == 1 else [0, -1]
