@@ -20,9 +20,9 @@ def first_violation(seeds=30):
 
 
 def test_crowd_finds_an_opening_that_ends_with_its_caller(monkeypatch):
-    async def finish(self, opening, real=Retries._finish_opening):
+    async def finish(self, opening, retried_in, real=Retries._finish_opening):
         self._opening = None
-        await real(self, opening)
+        return await real(self, opening, retried_in)
 
     monkeypatch.setattr(Retries, "_finish_opening", finish)
     monkeypatch.setitem(steps.STEPS, "meet a crowd", (1_000, steps.STEPS["meet a crowd"][1]))
@@ -38,13 +38,13 @@ def test_impatient_callers_find_a_wait_that_ignores_them(monkeypatch):
     assert "goes on after its caller has given up: barrier" in first_violation()
 
 
-async def no_sweep(self):
+async def no_sweep(self, origin):
     pass
 
 
-async def sweep_and_leave_a_task(self, real=Retries._sweep):
+async def sweep_and_leave_a_task(self, origin, real=Retries._sweep):
     trio.lowlevel.spawn_system_task(trio.sleep_forever)
-    await real(self)
+    await real(self, origin)
 
 
 @pytest.mark.parametrize(

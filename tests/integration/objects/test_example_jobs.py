@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import json
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +35,8 @@ async def test_a_worker_goes_on_after_hours_without_a_job(
             await cluster.replicas["CA"].propose(f"put {job}".encode(), writes=jobs.QUEUE)
         await trio.sleep(1)
         assert capsys.readouterr().out == "alice has wash\nalice has dry\n"
-        listed = await cluster.replicas["CA"].read(b"list", reads=jobs.QUEUE)
-        assert json.loads(listed) == [[], 2, {}]
+        listed = await cluster.replicas["CA"].read(
+            lambda held: (list(held.waiting), held.count, dict(held.taken)), reads=jobs.QUEUE
+        )
+        assert listed == ([], 2, {})
         nursery.cancel_scope.cancel()
