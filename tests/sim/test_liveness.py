@@ -38,6 +38,8 @@ SPARSE_SEED = 3421
 """Each of its seven sites writes less than the mean while the traffic is measured."""
 SLOW_PATH_SEED = 920981
 """The votes of the slow path would keep the links of its seven sites full."""
+SMALL_COPIES_SEED = 11701818
+"""Copies of its small batches would take all spare capacity of its links after a burst."""
 TWO_LEADERS_SEED = 9101111
 """Two of four voters are damaged, and lead one after the other."""
 TWO_HALVES_SEED = 9101220
@@ -156,6 +158,11 @@ def test_the_overload_workload_passes_with_a_burst_of_large_values() -> None:
 
 def test_the_overload_workload_passes_when_its_load_is_sparse_at_first() -> None:
     assert run_seed(SPARSE_SEED, n=7, play=LOADS["overload"]()).violations == ()
+
+
+@pytest.mark.slow
+def test_copies_of_small_batches_do_not_keep_narrow_links_full() -> None:
+    assert run_seed(SMALL_COPIES_SEED, n=3, play=LOADS["overload"]()).violations == ()
 
 
 def test_short_queues_do_not_keep_seven_sites_on_the_slow_path() -> None:
