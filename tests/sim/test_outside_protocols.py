@@ -12,6 +12,7 @@ from epaxos.messages import TABLE
 from epaxos.protocols import interface, kit
 from epaxos.protocols.interface import Duty
 from epaxos.protocols.registry import PROTOCOLS, chosen, drawn, installed, spec_of
+from epaxos.testing.byhand import ByHand, set_
 from epaxos.testing.sim.seeds import run_seed, run_seeds
 from epaxos.testing.sim.stages import kinds_of
 from epaxos.topology import Matrix, bounds
@@ -46,6 +47,28 @@ def test_the_protocol_of_the_page_passes_its_first_stage_and_not_its_second(tmp_
         results = run_seeds(range(1, 9), protocol="relay", without=kinds_of(["all"]))
         assert [result.violations for result in results] == [()] * 8
         assert str(Duty.PROGRESS) in first_violation("relay", range(1, 20), ("restarts", "failover"))
+
+
+WRAPPER = """
+class Wrapper:
+    def __init__(self, config, rng, log):
+        inner = Relay(config, rng, log)
+        for name in "reads_apart one_key_reads_since hears step recall memory status why_not_ready digest".split():
+            setattr(self, name, getattr(inner, name))
+"""
+
+
+def test_a_class_with_only_the_released_members_can_take_over(tmp_path):
+    source = edited(RELAY, ("relay:Relay", "relay:Wrapper")) + WRAPPER
+    with offering(tmp_path, {"relay.py": source}, relay="relay:SPEC"):
+        cluster = ByHand(3, protocol="raft")
+        cluster.heal(1_000_000)
+        cluster.change(0, protocol="relay")
+        cluster.heal()
+        write = cluster.submit(1, set_("a", "1"))
+        cluster.heal(1_000_000)
+        assert [site.engine.epoch for site in cluster.sites] == [1, 1, 1]
+        assert write.replies and not write.errors
 
 
 BROKEN = [

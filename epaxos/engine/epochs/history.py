@@ -29,7 +29,7 @@ from epaxos.engine.submission import Limits
 from epaxos.execution.holdback import Holdback
 from epaxos.execution.interface import Executor
 from epaxos.ids import EPOCH, Frontier, InstanceId, Lane
-from epaxos.protocols.interface import LogView, Protocol, Random
+from epaxos.protocols.interface import CarriesHints, LogView, Protocol, Random
 from epaxos.protocols.registry import spec_of
 from epaxos.storage.damage import damaged, newer
 
@@ -152,7 +152,8 @@ class EpochLog:
         self.following = None
         if epoch.votes:
             self.running, self.executor = self.build(epoch)
-            if (previous := self._protocols.get(epoch.number - 1)) is not None:
+            previous = self._protocols.get(epoch.number - 1)
+            if previous is not None and isinstance(self.running, CarriesHints):
                 self.running.carry_over_hints(previous)
             self._protocols[epoch.number] = self.running
         else:
