@@ -108,3 +108,19 @@ async def test_the_client_that_holds_most_is_closed_at_the_memory_limit(
                 await expect(modest, "get a", replies=b"$-1\r\n")
                 assert await receive_rest(greedy) == b""
         serving.cancel_scope.cancel()
+
+
+async def test_a_client_and_the_program_never_share_a_connection_id(autojump_clock, cluster_text) -> None:
+    """Commands of one id wait for each other."""
+    async with (
+        open_cluster(small(cluster_text(1)), Kv) as cluster,
+        epaxos.open_replica(machine=Kv, **place(cluster, "CA")) as replica,
+    ):
+        ids = []
+
+        async def draw(handle):
+            ids.extend(handle.dispatcher.new_connection_id() for _ in range(100))
+
+        await draw(replica)
+        await replica.dispatcher.during_incarnation(draw)
+        assert len(set(ids)) == 200
