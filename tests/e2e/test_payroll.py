@@ -48,7 +48,7 @@ def test_payroll_pays_each_line_once_after_a_kill_at_any_step(repository, tmp_pa
         monkeypatch.chdir(folder)
         trio.run(program["main"], "CA", str(payments))
         with epaxos.open_replica(config, "CA", program["Ledger"], data=folder / "CA", log=log) as replica:
-            assert replica.read(b"alice") == b"20", f"after a kill at step {step}"
+            assert replica.read(lambda ledger: ledger.balances["alice"]) == 20, f"after a kill at step {step}"
         if done.returncode == 0:
             break
     assert step > 30 and done.stdout.endswith("\n3 20\n")
