@@ -165,8 +165,11 @@ async def damage_a_record(life: Life) -> None:
     """Let an old entry of one disk be unreadable for a while. New consumers read past it, and then check the rest.
 
     The replica of a state machine drops its log up to there. A plain log keeps the record, which a restart then reads.
+    The only voter of a plain log is spared. It is a majority, and a later replica would have no intact source.
     """
     await life.must_serve()
+    if life.machine is None and len(life.voters) == 1:
+        return
     host = life.rng.choice(life.voters)
     records = _records_of_an_entry(life, host)
     snapshot = await life.at(host, lambda replica: replica.snapshot(fresh=True), 5)
