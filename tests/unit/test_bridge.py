@@ -315,6 +315,8 @@ def test_each_of_many_calls_gets_its_own_outcome_through_cancellations_and_a_sto
                 await asyncio.sleep(0)
         if is_gentle := seed % 2:
             await asyncio.wait([each.future for each in calls if each.is_released or each.is_cancelled])
+            while bridge._inward._waking:  # noqa: ASYNC110  # a cancellation may rely on a pool thread's wake-up
+                await asyncio.sleep(0)
             catch_up(bridge)
             for each in calls:
                 assert each.work.ended.is_set() == (each.work.runs and (each.is_released or each.is_cancelled))
