@@ -60,10 +60,13 @@ def disagreement(results: Mapping[str, Result]) -> str:
 
 
 def check(results: Mapping[str, Result]) -> str:
-    """Return the figures of the check in a sentence."""
+    """Return the figures of the check in a sentence, and in another why it fails, if it does."""
     rates = [
         f"{_written(pinned, *FIGURES)} ms at {pinned['offered_per_s']:,.0f}/s (modelled: {_written(slowed, *FIGURES)})"
         for pinned, slowed in _pairs(results)
     ]
     replicas = len(results["check-pinned"]["sites"])
-    return f"`check-pinned`, `check-slow`: {replicas} replicas on a real core each took {' and '.join(rates)}."
+    figures = f"`check-pinned`, `check-slow`: {replicas} replicas on a real core each took {' and '.join(rates)}."
+    if why := disagreement(results):
+        return f"{figures} **The model fails this check**, which allows {100 * TOLERANCE:g} %: {why}."
+    return figures

@@ -65,17 +65,19 @@ def test_a_winner_leads_in_every_run_and_by_more_than_three_percent(ours, raft, 
     ("factor", "busy_share", "why"),
     [(1.04, 0.5, ""), (1.06, 0.5, "+6.0 %"), (0.94, 0.5, "-6.0 %"), (1, 0.97, "saturated")],
 )
-def test_no_page_is_written_unless_the_slow_clock_agrees_with_real_cores(
+def test_a_slow_clock_that_disagrees_with_real_cores_fails_the_command_and_the_results_say_so(
     repository, monkeypatch, factor, busy_share, why
 ):
-    results, written = pages.read(repository), []
+    results = pages.read(repository)
     pinned, slowed = (results[name]["cells"][-1] for name in ("check-pinned", "check-slow"))
     slowed["kinds"]["writes"]["p50"] = factor * pinned["kinds"]["writes"]["p50"]
     slowed["busy_share"] = busy_share
     monkeypatch.setattr(pages, "read", lambda _: results)
-    monkeypatch.setattr(pages, "write", lambda *_: written.append(True))
+    monkeypatch.setattr(pages, "write", lambda *_: None)
     ran = CliRunner().invoke(program.figures, ["--render"])
-    assert why in ran.output and ran.exit_code == bool(why) != bool(written)
+    assert why in ran.output and ran.exit_code == bool(why)
+    page = " ".join(pages.filled((repository / "docs/reference/results.md").read_text(), results).split())
+    assert why in page and ("The model fails this check" in page) == bool(why)
 
 
 def test_a_busy_machine_gives_no_real_figure(monkeypatch):
