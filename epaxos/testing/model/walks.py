@@ -308,7 +308,7 @@ class Walk:
         return True
 
     def _timers(self, where: Iterable[int]) -> list[tuple[int, Event]]:
-        return [(i, Fire(timer)) for i in where for timer in sorted(self.sites[i].timers)]  # type: ignore[type-var]
+        return [(i, Fire(timer)) for i in where for timer in sorted(self.sites[i].timers, key=repr)]
 
     def _recover(self) -> None:
         who = self.rng.choice(self.recoverers)
