@@ -42,6 +42,8 @@ SMALL_COPIES_SEED = 11701818
 """Copies of its small batches would take all spare capacity of its links after a burst."""
 TWO_LEADERS_SEED = 9101111
 """Two of four voters are damaged, and lead one after the other."""
+FROZEN_LEADER_SEED = 11801746
+"""All three voters are damaged, and their leader is silent."""
 TWO_HALVES_SEED = 9101220
 """Only two voters have a command. Its batch is damaged at one, and its decision at the other."""
 
@@ -138,6 +140,12 @@ def test_the_simulator_does_not_count_probes_as_endless_resending() -> None:
 def test_the_operator_also_pauses_the_next_leader_if_that_is_damaged() -> None:
     result = run_seed(TWO_LEADERS_SEED, protocol="paxos", n=4, play=LOADS["lifetimes"]())
     assert (result.violations, result.excused[Tolerated.PAUSED.label]) == ((), 2)
+
+
+def test_the_operator_does_not_pause_a_damaged_leader_that_is_silent_already() -> None:
+    result = run_seed(FROZEN_LEADER_SEED, protocol="raft", n=3, play=LOADS["locks"]())
+    assert Tolerated.PAUSED.label not in result.excused
+    assert (result.violations, result.excused[Tolerated.NO_SOUND_QUORUM.label]) == ((), 1)
 
 
 def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> None:
