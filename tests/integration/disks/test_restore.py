@@ -322,12 +322,13 @@ def test_a_skip_omits_the_retries_and_keeps_the_other_ids():
         applier = Applier(machine=OpaqueMachine(machine), log=MemoryDisk(), recall=None)
         for each in logged:
             applier.execute(skipping.of(each).batch)
-        return machine.commands
+        return machine.commands, skipping.count
 
     for ids, named in (((), "1.1.2.1"), (["1.1.2.1"], "1.1.2.2")):
         with pytest.raises(epaxos.MachineError, match=f"--skip {named}`"):
             state(*ids)
-    assert (state("1.1.2.1", "1.1.2.2"), state("1.1.2")) == ([b"a", b"b"], [])
+    assert state("1.1.2.1", "1.1.2.2") == ([b"a", b"b"], 3)  # the count includes the retry
+    assert state("1.1.2") == ([], 5)
     with pytest.raises(epaxos.MachineError, match=r"--skip 1\.1\.2\.1`"):
         state("1.1.3")  # the first copy stays if only its retry is named
 
