@@ -14,7 +14,7 @@ from epaxos.backup.file import Progress
 from epaxos.backup.rerun import Copy
 from epaxos.backup.survivors import Survivor, blaming
 from epaxos.engine.apply.applied_log import LoggedBatch
-from epaxos.engine.snapshot.history import History
+from epaxos.engine.log.history import History
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
 

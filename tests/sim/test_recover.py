@@ -16,7 +16,7 @@ from epaxos.backup import recover, rerun
 from epaxos.backup.playback import apply
 from epaxos.backup.survivors import Survivor
 from epaxos.command import HEADER
-from epaxos.engine.snapshot.offsets import OFFSET_BITS, KeyReader
+from epaxos.engine.log.offsets import OFFSET_BITS, KeyReader
 from epaxos.errors import StorageError
 from epaxos.kv.machine import PyKv
 from epaxos.packing import unpack_commands

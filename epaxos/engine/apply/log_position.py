@@ -37,7 +37,7 @@ never get. So once a consumer has passed a skipped entry of its key, all its lat
 of a proof. They hold only in the cluster that gave them.
 
 A cursor in a text is durable, so no crash gives it to another entry. Checkpoints and offsets are agreed among the
-replicas. `snapshot/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
+replicas. `log/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
 """
 
 from __future__ import annotations

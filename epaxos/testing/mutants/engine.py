@@ -80,7 +80,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="truncated-a-checkpoint-early",
         story="a consumer at the oldest retained checkpoint is told that its entries are gone",
-        edits=(("epaxos.engine.snapshot.history", "if checkpoint < self.first", "if 0 < checkpoint <= self.first"),),
+        edits=(("epaxos.engine.log.history", "if checkpoint < self.first", "if 0 < checkpoint <= self.first"),),
         n=3,
         load="log",
     ),

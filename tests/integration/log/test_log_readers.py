@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.snapshot.history import History as RetainedLog
+from epaxos.engine.log.history import History as RetainedLog
 from epaxos.machines.interface import PlainLog
 from epaxos.shell.log_end import LogEnd
 from epaxos.storage.identity import NEWEST_VERSION

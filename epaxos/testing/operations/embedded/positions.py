@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 import epaxos
-from epaxos.engine.snapshot.texts import OTHER_LOG, OTHER_ORDER
+from epaxos.engine.log.texts import OTHER_LOG, OTHER_ORDER
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.operations.embedded.life import Life, check_alive, handle_of
 from epaxos.testing.operations.embedded.lists import KEYS, Lists

@@ -12,7 +12,7 @@ from typing import Final
 from epaxos.engine.apply.applied_log import LogEntry, LoggedBatch
 from epaxos.engine.apply.log_position import OFFSET_BITS as OFFSET_BITS, PASSED_SKIP, Origin, chained, proof_of
 from epaxos.engine.epochs.position import RESTORE_GAP
-from epaxos.engine.snapshot.history import DAMAGED, SALVAGE, History
+from epaxos.engine.log.history import DAMAGED, SALVAGE, History
 from epaxos.errors import LogTruncated
 from epaxos.storage.damage import SpoiledRecord
 

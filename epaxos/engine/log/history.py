@@ -1,8 +1,8 @@
 """The history of a replica: the executed commands that it retains, as consumers, backups and peers read them.
 
 For most machines that is the applied log from the point of compaction on. A plain log has no state but its entries, so
-a fetch and a backup hand these on with the empty snapshot (`handover.py`). The receiver keeps the pages where the fetch
-has put them. This *fetched history* ends where its own log begins. It is deleted a checkpoint at a time, once
+a fetch and a backup hand these on with the empty snapshot (`snapshot/handover.py`). The receiver keeps the pages where
+the fetch has put them. This *fetched history* ends where its own log begins. It is deleted a checkpoint at a time, once
 `limits.log_bytes` of newer log follow. So no entry is stored twice.
 """
 
@@ -19,8 +19,8 @@ from epaxos.engine.apply.applied_log import SCC_BITS, LoggedBatch, Notes, end_of
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.provisional import is_provisional, settled
 from epaxos.engine.epochs.position import RESTORE_GAP, CheckpointPosition
-from epaxos.engine.snapshot.pages import Mark, Pages
-from epaxos.engine.snapshot.store import HISTORY_PARTS, Loss, Oldest, Snapshots, part_key
+from epaxos.engine.log.fetched import HISTORY_PARTS, FetchedStore, Loss, Oldest
+from epaxos.engine.log.pages import Mark, Pages
 from epaxos.engine.submission import Limits
 from epaxos.errors import LogTruncated
 from epaxos.protocols.interface import NEVER
@@ -70,31 +70,31 @@ class History:
     """Reads the fetched history and the applied log as one, and trims the fetched history."""
 
     def __init__(
-        self, applier: Applier, snapshots: Snapshots, positions: Sequence[CheckpointPosition], limits: Limits
+        self, applier: Applier, store: FetchedStore, positions: Sequence[CheckpointPosition], limits: Limits
     ) -> None:
         self._applier = applier
         self._executed = applier.executed
-        self._snapshots = snapshots
+        self._store = store
         self._positions = positions
         self._limits = limits
         self.damaged: dict[bytes, int] = {}
         """For the key of each damaged record in a plain log, a checkpoint after that record. `Repair` maintains it."""
-        if snapshots.oldest is not None and snapshots.oldest.cursor != self._executed.gone.cursor:
-            snapshots.keep(None)  # drop the fetched history: a later fetch or compaction has left a gap after it
+        if store.oldest is not None and store.oldest.cursor != self._executed.gone.cursor:
+            store.keep(None)  # drop the fetched history: a later fetch or compaction has left a gap after it
 
     # -- how far the history reaches
 
     @property
     def _marks(self) -> Sequence[Mark]:
         """The index of the fetched history, which is empty if there is none."""
-        return () if (oldest := self._snapshots.oldest) is None else oldest.marks
+        return () if (oldest := self._store.oldest) is None else oldest.marks
 
     @property
     def _pages(self) -> Pages:
         return Pages(self._marks, partial(self._part, self._marks[-1].checkpoint), self._executed.gone.cursor)
 
     def _part(self, checkpoint: int, number: int) -> bytes:
-        if (part := self._snapshots.part(checkpoint, HISTORY_PARTS + number)) is None:
+        if (part := self._store.part(checkpoint, HISTORY_PARTS + number)) is None:
             raise damaged(f"part {number} of the fetched history is missing")
         return part
 
@@ -135,15 +135,6 @@ class History:
                 return after
         return checkpoint + 1
 
-    def checkpoint_after_part(self, key: bytes) -> int | None:
-        """Return the first known checkpoint after the part of the fetched history with this key, or else None."""
-        marks = self._marks
-        for mark, following in pairwise(marks):
-            first, end = (part_key(marks[-1].checkpoint, HISTORY_PARTS + each.part) for each in (mark, following))
-            if first <= key < end:
-                return following.checkpoint
-        return None
-
     @property
     def size_bytes(self) -> int:
         """The size of the history, as `limits.log_bytes` counts it."""
@@ -172,7 +163,7 @@ class History:
         an SCC, a snapshot has replaced the entries.
         """
         gone = self._executed.gone
-        oldest = self._snapshots.oldest
+        oldest = self._store.oldest
         if oldest is not None:
             return oldest.loss
         return Loss.SNAPSHOT if gone.cursor == gone.sccs << SCC_BITS else Loss.RETENTION
@@ -288,7 +279,7 @@ class History:
 
     def _replaced(self, after: int) -> LogTruncated:
         """Return the error for a cursor from before a fetch. The consumer has had no entry after `error.first`."""
-        oldest = self._snapshots.oldest
+        oldest = self._store.oldest
         assert oldest is not None, "there is no fetched history"
         unseen_from = oldest.unseen_from or oldest.marks[-1].checkpoint
         if unseen_from <= oldest.marks[0].checkpoint:
@@ -350,11 +341,11 @@ class History:
 
     def trim(self) -> None:
         """Delete the fetched history before the last checkpoint that has `limits.log_bytes` after it."""
-        if (oldest := self._snapshots.oldest) is not None and oldest.marks:
+        if (oldest := self._store.oldest) is not None and oldest.marks:
             enough = (checkpoint for checkpoint, size_bytes in self.sizes() if size_bytes >= self._limits.log_bytes)
             if (first := max(enough, default=0)) > oldest.marks[0].checkpoint:
                 kept = [mark for mark in oldest.marks if mark.checkpoint >= first]
-                self._snapshots.keep(oldest._replace(loss=Loss.RETENTION, marks=kept if len(kept) > 1 else ()))
+                self._store.keep(oldest._replace(loss=Loss.RETENTION, marks=kept if len(kept) > 1 else ()))
 
     def thin(self) -> None:
         """Keep only a few marks in the index of the fetched history.
@@ -362,9 +353,9 @@ class History:
         Call this only from the cluster version `NOTED_SINCE` on, since earlier releases need all marks.
         """
         most = self._limits.internal.kept_checkpoints
-        if (oldest := self._snapshots.oldest) is not None and len(oldest.marks) > most + 2:
-            self._snapshots.keep(oldest._replace(marks=spread(oldest.marks, lambda each: each.size_bytes, most)))
+        if (oldest := self._store.oldest) is not None and len(oldest.marks) > most + 2:
+            self._store.keep(oldest._replace(marks=spread(oldest.marks, lambda each: each.size_bytes, most)))
 
     def on_compacted(self, *, is_repair: bool) -> None:
         """Drop the fetched history, since compaction has left a gap between it and this replica's own log."""
-        self._snapshots.keep(Oldest(self._executed.gone.cursor, Loss.REPAIR) if is_repair else None)
+        self._store.keep(Oldest(self._executed.gone.cursor, Loss.REPAIR) if is_repair else None)

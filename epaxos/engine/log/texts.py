@@ -22,9 +22,9 @@ from typing import Final
 
 from epaxos.engine.apply.applied_log import LogEntry
 from epaxos.engine.apply.log_position import OFFSET_BITS, PASSED_SKIP, Kind, Origin, Position, tag
-from epaxos.engine.snapshot.cursors import CursorReader
-from epaxos.engine.snapshot.history import DAMAGED, History
-from epaxos.engine.snapshot.offsets import KeyReader
+from epaxos.engine.log.cursors import CursorReader
+from epaxos.engine.log.history import DAMAGED, History
+from epaxos.engine.log.offsets import KeyReader
 from epaxos.errors import LogTruncated
 from epaxos.storage.damage import SpoiledRecord
 

@@ -1,0 +1,13 @@
+"""The embedded log: the commands that a replica retains, and the readers that find a consumer's place in them.
+
+| file | job |
+|---|---|
+| `history.py` | reads the applied log and the fetched history as one. Backups and peers read it too |
+| `fetched.py`, `pages.py` | the record and the pages of a history that came with a snapshot |
+| `texts.py` | reads after a position, by one of the next two readers |
+| `cursors.py` | reads all entries, in the order of this disk |
+| `offsets.py` | reads the entries of one key, in the order that all replicas share |
+
+The readers run in no turn: `shell/consumer.py` calls them between turns. `apply/` writes the log, so it has the formats
+of an entry (`applied_log.py`) and of a position (`log_position.py`, `provisional.py`).
+"""

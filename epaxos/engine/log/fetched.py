@@ -1,0 +1,70 @@
+"""The record of a fetched history, and what `History` needs of the store that keeps it beside the snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum
+from typing import Final, NamedTuple, Protocol as Interface
+
+import cbor2
+
+from epaxos import cbor
+from epaxos.engine.log.pages import Mark
+
+HISTORY_PARTS: Final = 1 << 31
+"""The parts of a fetched history are stored under the keys of its snapshot, numbered from here on. They stay when that
+snapshot is deleted."""
+
+
+class Loss(Enum):
+    """The reason why a replica lacks older entries."""
+
+    RETENTION = 0
+    SNAPSHOT = 1
+    REPAIR = 2
+
+
+class Oldest(NamedTuple):
+    """The history that precedes the replica's own log, or why there is none (`history.py`).
+
+    It is valid while the log is compacted up to exactly `cursor`.
+    """
+
+    cursor: int
+    loss: Loss
+    marks: Sequence[Mark] = ()
+    """The index of the fetched history, if there is one. The last mark is that of its snapshot's checkpoint."""
+    unseen_from: int = 0
+    """The first checkpoint that had not executed here before the fetch, or 0 if that is not known."""
+
+    @property
+    def keys(self) -> tuple[int, range]:
+        """The checkpoint and the part numbers under which the fetched history is stored."""
+        if not self.marks:
+            return 0, range(0)
+        first, last = self.marks[0], self.marks[-1]
+        return last.checkpoint, range(HISTORY_PARTS + first.part, HISTORY_PARTS + last.part)
+
+    def encode(self) -> bytes:
+        """Return the value of the record `OLDEST`."""
+        return cbor.dumps([self.cursor, self.loss.value, self.marks, *filter(None, [self.unseen_from])])
+
+    @classmethod
+    def decode(cls, record: bytes) -> Oldest:
+        """Return what `encode` was given."""
+        cursor, loss, marks, *later = cbor2.loads(record)
+        return cls(cursor, Loss(loss), [Mark(*each) for each in marks], *later)
+
+
+class FetchedStore(Interface):
+    """Stores the fetched history. `Snapshots` is the implementation."""
+
+    @property
+    def oldest(self) -> Oldest | None:
+        """The stored record, if there is one."""
+
+    def keep(self, oldest: Oldest | None) -> None:
+        """Store a new record, and delete the parts that it no longer includes."""
+
+    def part(self, number: int, part: int) -> bytes | None:
+        """Return a part that is stored under the checkpoint `number`, or None if it is not there."""
