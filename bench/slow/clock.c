@@ -263,19 +263,20 @@ static ssize_t written(int fd, ssize_t size) {
     return size;
 }
 
-/* Wait for the end of a sync that began at this time. */
-static void finish_sync(int fd, int64_t began_ns) {
+/* Wait for the end of a sync that began at this time and this CPU time. A debt that was too small to sleep off stays:
+   the thread's clock has shown it already, and would step back after a shorter sync. */
+static void finish_sync(int fd, int64_t began_ns, int64_t used_ns) {
     int64_t size = atomic_exchange(&unsynced_bytes[(unsigned)fd % FILES], 0);
     sleep_until(began_ns + FACTOR * (SYNC_NS + (size >> 10) * SYNC_NS_PER_MIB / 1024));
-    woke_ns = now_ns();
+    wake(used_ns);
     woke_cpu_ns = cpu_ns(); /* the time of a sync includes its CPU time */
 }
 
 static int slow_sync(int (*real)(int), int fd) {
-    settle();
+    int64_t used_ns = settle();
     int64_t began_ns = now_ns();
     int result = real(fd);
-    finish_sync(fd, began_ns);
+    finish_sync(fd, began_ns, used_ns);
     return result;
 }
 
@@ -294,10 +295,10 @@ ssize_t pwrite64(int fd, const void *data, size_t size, off64_t offset) {
     REAL(pwrite64);
     int flags = fcntl(fd, F_GETFL);
     if (flags < 0 || !(flags & O_DSYNC)) return written(fd, real(fd, data, size, offset));
-    settle();
+    int64_t used_ns = settle();
     int64_t began_ns = now_ns();
     ssize_t result = written(fd, real(fd, data, size, offset));
-    finish_sync(fd, began_ns);
+    finish_sync(fd, began_ns, used_ns);
     return result;
 }
 

@@ -97,6 +97,28 @@ def test_the_library_lets_no_wait_thread_or_sync_outrun_the_slow_clock(monkeypat
     assert time.monotonic() - began_s >= 20 * sum(took_s.values())
 
 
+SYNCING = """
+import os, select, time
+
+file, steps_back = os.memfd_create("file"), 0
+select.epoll().poll(0)
+for turn in range(5_000):
+    sum(range(turn % 500))  # debts of many sizes
+    before_ns = time.monotonic_ns()
+    os.fsync(file)
+    steps_back += time.monotonic_ns() < before_ns
+print(steps_back)
+"""
+
+
+@pytest.mark.slow
+def test_the_slow_clock_does_not_step_back_across_a_short_sync(monkeypatch):
+    monkeypatch.setattr(hosts.SyncTime, "measured", lambda: hosts.SyncTime(least_us=1, us_per_mib=1))
+    with hosts.open_hosts(5, replicas=1) as found:
+        line = ["env", f"LD_PRELOAD={found.library}", sys.executable, "-c", SYNCING]
+        assert subprocess.run(line, capture_output=True, check=True, timeout=300).stdout == b"0\n"
+
+
 @pytest.mark.slow
 def test_a_library_that_cannot_be_preloaded_is_refused(monkeypatch, tmp_path):
     (folder := tmp_path / "with space").mkdir()
