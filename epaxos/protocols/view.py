@@ -69,8 +69,8 @@ class View:
     """
 
     lanes: ClassVar[bool] = False
-    """True if each id belongs to one coordinator and keeps its payload for ever. Otherwise an id is a place in one
-    log."""
+    """True if each coordinator has a lane of its own, in which an id keeps its payload for ever. Otherwise all replicas
+    share one log, and an id is a place in it."""
     actions: ClassVar[Mapping[str, Action]] = {}
     """The actions, by the verb that a scenario uses."""
 

@@ -234,6 +234,7 @@ class EpochLog:
         low = position.low_watermark
         for lane, slot in enumerate(executed.watermark):
             if slot > (low if isinstance(low, int) else low[lane]):
-                # A protocol that was not started learns how far its log is decided only from this call.
+                # The protocol may have been built only to read the log, without the event `Start`. It has then not
+                # gone through its decisions, and `memory` needs them up to this slot. Recalling the slot does that.
                 protocol.recall(InstanceId(EPOCH, slot, lane))
         return Base(low, executed, protocol.memory(low, executed))

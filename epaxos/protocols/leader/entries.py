@@ -124,7 +124,8 @@ class Summary(NamedTuple):
     terms: Sequence[tuple[int, int]] = ()
     """(index, term) of the first entry of each term."""
     decided: Decided = NOTHING_DECIDED
-    """The state of `Dedup` after the log up to `upto`, or further."""
+    """The state of `Dedup` when the summary was saved. It has judged the entries up to `upto`, and perhaps later ones
+    that were committed by then."""
 
 
 NO_SUMMARY: Final = Summary()

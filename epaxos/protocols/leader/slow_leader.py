@@ -51,8 +51,8 @@ class SlowLeader:
         self.elect = elect
         self.forward = forward
         self.held: list[Event] = []
-        """The events that are held back from the shunned leader. Empty if no leader is shunned. They span `PATIENCE_US`
-        at most."""
+        """The events that have come from the shunned leader's link, and that this replica has not handled yet. Empty if
+        no leader is shunned. They span `PATIENCE_US` at most."""
         self.sending_us = -NEVER
         """The monotonic time at which the leader's link was last seen to be full."""
         self._leader: ReplicaId | None = None

@@ -67,7 +67,8 @@ class Accepted(Message):
 @message(69)
 class Chosen(Message):
     """Leader to acceptor, also as a heartbeat: all slots up to `commit` are chosen, and those up to `sent` were sent.
-    `round` 0 asks for no answer except Missing."""
+    An acceptor that lacks a sent slot answers Missing. Any other answers Accepted, unless `round` is 0: such a message
+    only announces a commit."""
 
     ballot: int = wire(BALLOT)
     sent: int = wire(SLOT)
