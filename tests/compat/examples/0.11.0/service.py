@@ -1,0 +1,132 @@
+"""A replicated ledger as a web service: `SITE=CA uvicorn service:app --port 8001`, and so for VA and IR."""
+
+import asyncio
+import json
+import logging
+import os
+import sqlite3
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, closing
+from typing import Annotated, Any
+
+from fastapi import FastAPI, HTTPException, Query, Request
+from fastapi.responses import JSONResponse
+
+import epaxos
+
+logging.basicConfig(level=logging.INFO)
+log = logging.getLogger("service")
+
+
+def booked(amount: int, version: int) -> int:
+    """Return what a payment adds to its account, under this version of the ledger."""
+    return amount
+
+
+class Ledger(epaxos.VersionedMachine):
+    """A command is an account and an amount."""
+
+    machine_version = 1
+
+    def __init__(self) -> None:
+        self.balances: dict[str, int] = {}
+
+    def apply(self, command: bytes) -> bytes:
+        try:
+            account, amount = json.loads(command)
+        except (ValueError, TypeError, RecursionError):
+            account = amount = None
+        if not isinstance(account, str) or type(amount) is not int or abs(amount) > 10**9:
+            raise epaxos.Refused("expected an account and a whole amount")
+        balance = self.balances.get(account, 0) + booked(amount, self.version_in_force)
+        if balance < 0:
+            raise epaxos.Refused("the account would be overdrawn")
+        self.balances[account] = balance
+        return str(balance).encode()
+
+    def save(self) -> Iterable[bytes]:
+        return [json.dumps(self.balances, sort_keys=True).encode()]
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        self.balances = json.loads(b"".join(chunks))
+
+
+async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
+    """Copy each payment of the log into SQLite, together with the position after it."""
+    db.execute("PRAGMA journal_mode = WAL")
+    db.execute("PRAGMA synchronous = NORMAL")  # what a power cut takes is read again
+    db.execute("CREATE TABLE IF NOT EXISTS payments (id PRIMARY KEY, account, amount)")
+    db.execute("CREATE INDEX IF NOT EXISTS by_account ON payments (account)")
+    db.execute("CREATE TABLE IF NOT EXISTS saved (position)")
+    insert = "INSERT OR IGNORE INTO payments VALUES (?, ?, ?)"
+    if not db.execute("SELECT * FROM saved").fetchall():  # a new file begins with the balances of the last snapshot
+        snapshot, copy = await replica.snapshot(), Ledger()
+        if snapshot.checkpoint:
+            copy.load(snapshot.chunks)
+        with db:
+            db.executemany(insert, ((f"opening {name}", name, amount) for name, amount in copy.balances.items()))
+            db.execute("INSERT INTO saved VALUES (?)", (snapshot.position,))
+    [(saved,)] = db.execute("SELECT * FROM saved")
+    entries = replica.log(after=saved)
+    while True:
+        try:
+            entry = await entries.poll(timeout_s=1)
+        except epaxos.LogTruncated as error:
+            if error.only_repeats:  # the file is from another site: some entries come again, and their ids drop them
+                entries = replica.log(after=error.first)
+                continue
+            app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
+            log.error("the statements have stopped: %s", app.state.gap)
+            return
+        with db:
+            if entry is not None and not entry.refused:
+                account, amount = json.loads(entry.payload)
+                db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
+            # The position also passes checkpoints. So a copy of this file fits a site that has the newest snapshot.
+            db.execute("UPDATE saved SET position = ?", (entries.position,))
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    site, config, app.state.gap = os.environ["SITE"], epaxos.Config.load("cluster.toml"), None
+    try:
+        with closing(sqlite3.connect(f"{site}.db")) as app.state.db:
+            opening = epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log)
+            async with opening as app.state.replica, asyncio.TaskGroup() as tasks:
+                projecting = tasks.create_task(project(app.state.replica, app.state.db))
+                yield
+                projecting.cancel()
+    except Exception:
+        log.exception("the replica or its projection has failed")
+        os._exit(1)  # uvicorn would go on without them
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.post("/accounts/{account}")
+async def pay(account: str, amount: Annotated[int, Query(ge=-(10**9), le=10**9)]) -> int:
+    command = json.dumps([account, amount]).encode()
+    return int(await app.state.replica.propose(command, writes=[account.encode()], retry_s=30))
+
+
+@app.get("/accounts/{account}")
+async def balance(account: str) -> int:
+    replica: epaxos.Replica = app.state.replica
+    return int(await replica.read(lambda ledger: ledger.balances.get(account, 0), reads=[account.encode()], retry_s=30))
+
+
+@app.get("/accounts/{account}/statement")
+async def statement(account: str) -> Any:
+    if app.state.gap:
+        raise HTTPException(503, app.state.gap)
+    query = "SELECT amount FROM payments WHERE account = ? ORDER BY rowid"
+    return [amount for (amount,) in app.state.db.execute(query, (account,))]
+
+
+@app.exception_handler(epaxos.EpaxosError)
+async def failed(request: Request, error: epaxos.EpaxosError) -> JSONResponse:
+    """409: refused by the ledger. 503: not applied, so try again. 504: perhaps applied."""
+    codes = {epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.Unknown: 504}
+    code = next((code for kind, code in codes.items() if isinstance(error, kind)), 500)
+    return JSONResponse({"detail": str(error)}, code)
