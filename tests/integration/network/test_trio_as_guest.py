@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
+import subprocess
+import sys
 import threading
 import weakref
 from contextlib import closing, suppress
@@ -101,6 +103,39 @@ def test_what_the_program_raises_comes_out_of_the_run():
 
     with pytest.raises(OSError, match="no"):
         host.run(main)
+
+
+REFUSED_THREAD = """
+import threading, time, trio
+from epaxos.net import host
+from epaxos.net.loop import Loop
+
+def refuse(thread):
+    raise RuntimeError("can't start new thread")
+
+async def main():
+    async with trio.open_nursery() as nursery:
+        turned = trio.Event()
+        nursery.start_soon(Loop().run, turned.set)
+        await turned.wait()
+        threading.Thread.start = refuse
+        while True:  # take each idle thread that trio could wait in
+            try:
+                trio.lowlevel.start_thread_soon(lambda: time.sleep(3_600), print)
+            except RuntimeError:
+                await trio.sleep(0.01)
+
+host.run(main)
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.skipif(sys.platform != "linux", reason="trio is a guest only on Linux")
+def test_run_ends_if_trio_is_refused_the_thread_in_which_it_waits():
+    ended = subprocess.run(
+        [sys.executable, "-c", REFUSED_THREAD], capture_output=True, text=True, timeout=WITHIN_S, check=False
+    )
+    assert ended.returncode == 1 and "RuntimeError: can't start new thread" in ended.stderr
 
 
 def test_another_loop_can_follow():
