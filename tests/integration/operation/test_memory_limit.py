@@ -23,6 +23,7 @@ from epaxos.observe.log import Log
 from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import ClusterText
+from tests.support.bursts import succeeds
 from tests.support.cluster import History, linked
 from tests.support.fake_replica import ALONE, FakeReplica, request
 from tests.support.gateway import Site, ask, settled
@@ -94,6 +95,31 @@ async def test_a_full_replica_blocks_writes_at_its_peers_for_as_long_as_it_is_up
             await cluster.stop("IR")
             await trio.sleep(2)
             assert await session.propose(b"taken", writes=[b"k"]) == b"1"
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("is_dead", [True, False], ids=["power cut", "firewall"])
+async def test_memory_limit_of_an_unreachable_peer_counts_only_while_that_peer_pings(
+    autojump_clock, cluster_text, monkeypatch, is_dead
+):
+    async def drop_call(address):
+        await trio.sleep_forever()
+
+    async with open_cluster(Config.parse(cluster_text(3)), History) as cluster:
+        await cluster.start()
+        await linked(cluster)
+        ca = cluster.replicas["CA"]
+        cluster.replicas["IR"]._driver.links.send_memory(True)
+        await trio.sleep(1)
+        if is_dead:
+            for wire in (*cluster.network.wires("IR", "CA"), *cluster.network.wires("IR", "VA")):
+                wire.stall()
+        else:
+            monkeypatch.setattr(ca._driver.links, "_dial", drop_call)
+            next(peer for peer in ca._driver.links._roster.others() if peer.name == "IR").outbound.cancel()
+        await trio.sleep(4)
+        assert not ca.status()["peers"]["IR"]["outbound"] and ca.status()["peers"]["IR"]["inbound"]
+        assert await succeeds(ca.propose(b"taken", writes=[b"k"])) == is_dead
 
 
 async def stuck_subscriber(site: Site, backlog_bytes: int) -> trio.abc.Stream:
