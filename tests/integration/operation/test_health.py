@@ -217,7 +217,7 @@ async def test_one_full_memory_stops_the_writes_of_a_whole_quorum(
         *others, last = statuses(cluster)
     found = [*others, {**last, "memory": {"shortage": 2}}]
     assert (Health.of(found).writable, why_needed(found, ["JP"])) == ([], "")
-    assert Health.of(found).summary.endswith("ready, but no voter takes writes")
+    assert Health.of(found).summary.endswith("ready, but writes may fail")
     assert why_needed(found, ["CA"]) == "the memory of JP is full, so all replicas refuse writes"
 
 
