@@ -11,15 +11,13 @@ import pytest
 import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.parse.table import TABLE, Shape
-from epaxos.kv.server.gateway import serve_clients
 from tests.conftest import WITHIN_S
 from tests.e2e.redis_compare import Comparison, run_corpus, run_differences, run_random, run_raw
 from tests.e2e.redis_corpus import DIFFERENCES, LOCKED, PASSWORD, RAW
 from tests.e2e.redis_diff import one_clock
 from tests.e2e.redis_pair import redis_server
-from tests.support.fake_replica import FakeReplica
+from tests.support.gateway import serve_fake
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 
@@ -77,9 +75,7 @@ async def test_a_stranger_is_answered_as_redis_does(tmp_path: Path) -> None:
     port = listeners[0].socket.getsockname()[1]
     with redis_server(tmp_path, "--requirepass", PASSWORD.decode()) as redis_port:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                lambda: serve_clients(FakeReplica(), listeners, limits=LimitsConfig(), password=PASSWORD)
-            )
+            nursery.start_soon(lambda: serve_fake(listeners, password=PASSWORD))
             await trio.to_thread.run_sync(run_raw, port, redis_port, LOCKED)
             nursery.cancel_scope.cancel()
 

@@ -15,7 +15,7 @@ from epaxos.client import Client
 from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable
 from epaxos.kv.machine import Kv
-from epaxos.kv.server.client_port import serve_store
+from epaxos.kv.server.gateway import serve_store
 from epaxos.observe.log import Log
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair

@@ -96,6 +96,15 @@ class Site:
         ]
 
 
+async def serve_fake(listeners: Any, *, until: Any = trio.sleep_forever, password: bytes | None = None) -> None:
+    """Let the gateway of a `FakeReplica` answer on real listeners, and drain it when `until` returns."""
+    gateway = Gateway(FakeReplica(), LIMITS, password=password, port=listeners[0].socket.getsockname()[1])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(gateway.run)
+        await gateway.accept(listeners, gateway.serve, until)
+        nursery.cancel_scope.cancel()
+
+
 class Sites:
     """A `Site` at each replica of a cluster. Clients reach them over wires, which a test can stall or break."""
 

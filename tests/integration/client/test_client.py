@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -16,9 +16,11 @@ from epaxos.client import Client, ResponseError, encode
 from epaxos.config import Address, Config
 from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError, ProtocolError, Rejected, Unknown
-from epaxos.kv.server.gateway import Gateway, serve_clients
+from epaxos.kv.parse.table import TABLE
+from epaxos.kv.server.gateway import Gateway
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.fake_replica import FakeReplica, request
+from tests.support.gateway import serve_fake
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("scripted")]
 
@@ -208,6 +210,30 @@ async def test_a_command_has_words(cluster: Cluster) -> None:
                 await kv.execute(word)
         with pytest.raises(ValueError, match="at least a name"):
             await kv.execute()
+        with pytest.raises(ValueError, match="follow keys with `watch`, or subscribe with a Redis client"):
+            await kv.execute("SUBSCRIBE", "news")
+
+
+async def test_execute_stays_in_step_after_every_command_of_the_table(autojump_clock, cluster: Cluster) -> None:
+    """A command with two replies would give the second one to the next caller."""
+    lines = [
+        (spec.name, *subcommand, *["1"] * count)
+        for spec in TABLE.values()
+        for subcommand in [(), *((each.name,) for each in spec.subcommands)]
+        for count in {max(abs(spec.arity) - 1, 0), abs(spec.arity) + 1}
+    ]
+
+    async def send(words) -> None:
+        with suppress(ValueError, ResponseError):
+            await kv.execute(*words)
+
+    async with cluster.client() as kv:
+        for words in lines:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send, words)
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()
+                assert await kv.execute("ECHO", "in step") == b"in step", words
 
 
 # ---------------------------------------------------------------------------------------------------------- pipelining
@@ -543,7 +569,7 @@ async def test_over_tcp(cluster_text: ClusterText) -> None:
     port = listeners[0].socket.getsockname()[1]
     config = Config.parse(cluster_text(1, client_port=port))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: serve_clients(FakeReplica(), listeners, limits=LimitsConfig()))
+        nursery.start_soon(serve_fake, listeners)
         async with Client(config, near="CA", retry_ms=0) as kv:
             assert await kv.set("k", "v" * 200_000) is True
             assert await kv.get("k") == b"v" * 200_000

@@ -1,6 +1,7 @@
 """Every blocking command of the table meets every fate of an attempt. No job is doubled, or lost without a log line.
 
 A test has one cluster, and in it one worker for each command. Each worker waits at IR for one job, on a key of its own.
+Each test runs for each way of serving.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from epaxos.net.endpoint import DRAIN_S
 from epaxos.testing.virtual.network import Wire
 from tests.support.cluster import until
 from tests.support.gateway import words
-from tests.support.silence import world
+from tests.support.serving import each_way, one_way_quickly, served
 
-__all__ = ["world"]  # the fixture
+__all__ = ["served"]  # the fixture
 pytestmark = pytest.mark.trio
 
 JOB = "job" * 400
@@ -150,9 +151,10 @@ class Scene:
 
     async def stop(self):
         """Stop IR as SIGTERM does."""
-        await self.gateway.drain()
-        self.gateway.blocked_clients.close()
-        await self.world.cluster.stop("IR", cancel=True)
+        await self.world.stop("IR")
+
+    async def remove(self):
+        await self.world.cluster.replicas["CA"].remove_members("IR")
 
     async def check(self, *, delivered=None, may_lose=False):
         """Account for every job. `delivered` says whether the workers must have theirs, or must not."""
@@ -178,7 +180,7 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(world, monkeypatch):
+async def scene(served, monkeypatch):
     monkeypatch.setattr("epaxos.kv.server.blocking._LOGGED_KEYS", 100)
     outgoing = Connection.outgoing
 
@@ -189,7 +191,7 @@ async def scene(world, monkeypatch):
         return data
 
     monkeypatch.setattr(Connection, "outgoing", checked_outgoing)
-    scene = Scene(world)
+    scene = Scene(served)
     grouped = [each.key for each in scene.workers if each.command.startswith("xreadgroup")]
     await scene.ask(";".join(f"xgroup create {key} g 0 mkstream" for key in grouped))
     return scene
@@ -199,11 +201,13 @@ waited = pytest.mark.parametrize("waited", [False, True], ids=["first_attempt", 
 
 
 @waited
+@one_way_quickly
 async def test_blocking_command_is_answered(autojump_clock, scene, waited):
     await scene.begin_attempts(waited=waited)
     await scene.check(delivered=True)
 
 
+@one_way_quickly
 async def test_blocking_command_is_rejected(autojump_clock, scene):
     scene.shorten_deadlines()
     await scene.add_jobs()
@@ -219,6 +223,7 @@ async def test_blocking_command_is_rejected(autojump_clock, scene):
 
 @pytest.mark.parametrize("inward", [False, True])
 @pytest.mark.parametrize("has_new_epoch", [False, True])
+@one_way_quickly
 async def test_blocking_command_is_late(autojump_clock, scene, inward, has_new_epoch):
     scene.shorten_deadlines()
     await scene.add_jobs()
@@ -234,6 +239,7 @@ async def test_blocking_command_is_late(autojump_clock, scene, inward, has_new_e
 
 
 @pytest.mark.parametrize("stays", [False, True])
+@one_way_quickly
 async def test_blocking_command_meets_a_new_epoch(autojump_clock, scene, stays):
     await scene.add_jobs()
     await trio.sleep(1)
@@ -248,25 +254,29 @@ async def test_blocking_command_meets_a_new_epoch(autojump_clock, scene, stays):
 
 
 @waited
+@one_way_quickly
 async def test_blocking_command_loses_its_client(autojump_clock, scene, waited):
     await scene.begin_attempts(waited=waited)
     await scene.hang_up()
     await scene.check(delivered=False)
 
 
+@one_way_quickly
 async def test_blocking_command_loses_its_client_and_the_push_back_is_late(autojump_clock, scene, monkeypatch):
     scene.shorten_deadlines()
     await scene.begin_attempts()
     await scene.hang_up()
-    dispatcher = scene.world.cluster.replicas["IR"].dispatcher
+    dispatcher = scene.gateway.replica.dispatcher
     submit = dispatcher.submit
     monkeypatch.setattr(dispatcher, "submit", lambda *push: (scene.stall(inward=True), submit(*push)))
     await trio.sleep(2.5)
     monkeypatch.setattr(dispatcher, "submit", submit)
     scene.world.heal("IR")
+    await until(lambda: not scene.gateway.blocked_clients.holds_elements)
     await scene.check(delivered=False)
 
 
+@one_way_quickly
 async def test_blocking_command_is_unblocked_during_its_attempt(autojump_clock, scene):
     await scene.begin_attempts(waited=True)
     await scene.world.call("IR").send_all(words(";".join(f"client unblock {at}" for at in range(1, 20))))
@@ -274,6 +284,7 @@ async def test_blocking_command_is_unblocked_during_its_attempt(autojump_clock, 
 
 
 @pytest.mark.parametrize("moment", ["waiting", "attempt", "attempt_behind_a_write"])
+@one_way_quickly
 async def test_blocking_command_of_the_native_client_is_cancelled(autojump_clock, scene, nursery, moment):
     async def pop(kv, worker):
         await trio.sleep(0.001)  # after the write
@@ -299,8 +310,9 @@ async def test_blocking_command_of_the_native_client_is_cancelled(autojump_clock
     await scene.check(delivered=False)
 
 
-@pytest.mark.parametrize("end", ["client_gone", "killed", "stop"])
+@pytest.mark.parametrize("end", ["client_gone", "killed", "stop", "removal"])
 @pytest.mark.parametrize("is_sent", [False, True], ids=["half_sent", "sent"])
+@one_way_quickly
 async def test_blocking_command_has_its_reply_when_the_connection_ends(autojump_clock, scene, is_sent, end):
     """The pipeline has replies before and after the job. The last one never leaves in whole."""
     await scene.ask(f"set long {'x' * 300_000}")
@@ -308,6 +320,8 @@ async def test_blocking_command_has_its_reply_when_the_connection_ends(autojump_
     await trio.sleep(1)
     if end == "stop":
         await scene.stop()
+    elif end == "removal":
+        await scene.remove()
     elif end == "killed":
         await scene.world.call("IR").send_all(words("client kill type normal"))
         await trio.sleep(0.1)
@@ -318,6 +332,7 @@ async def test_blocking_command_has_its_reply_when_the_connection_ends(autojump_
     await scene.check(delivered=is_sent)
 
 
+@one_way_quickly
 async def test_blocking_command_is_delivered_in_the_middle_of_a_pipeline(autojump_clock, scene):
     """The replies before the job leave so slowly that the reply after it is ready in time to join it."""
 
@@ -339,6 +354,7 @@ async def test_blocking_command_is_delivered_in_the_middle_of_a_pipeline(autojum
 
 @waited
 @pytest.mark.parametrize("stays", [False, True])
+@each_way
 async def test_blocking_command_meets_a_stop(autojump_clock, scene, waited, stays):
     await scene.begin_attempts(waited=waited)
     if not stays:
@@ -347,6 +363,17 @@ async def test_blocking_command_meets_a_stop(autojump_clock, scene, waited, stay
     await scene.check(delivered=stays)
 
 
+@pytest.mark.parametrize("stays", [False, True])
+@each_way
+async def test_blocking_command_meets_a_removal(autojump_clock, scene, stays):
+    await scene.begin_attempts()
+    if not stays:
+        await scene.hang_up()
+    await scene.remove()
+    await scene.check(delivered=stays)
+
+
+@each_way
 async def test_blocking_command_waits_during_a_stop(autojump_clock, scene):
     await scene.send()
     await trio.sleep(1)
@@ -357,6 +384,7 @@ async def test_blocking_command_waits_during_a_stop(autojump_clock, scene):
     assert not any(worker.replies for worker in scene.workers)
 
 
+@one_way_quickly
 async def test_blocking_command_finds_nothing_late_in_a_stop(autojump_clock, scene):
     scene.stall(inward=True)
     await scene.send()
@@ -371,6 +399,7 @@ async def test_blocking_command_finds_nothing_late_in_a_stop(autojump_clock, sce
     await scene.check(delivered=False)
 
 
+@one_way_quickly
 async def test_blocking_command_meets_a_stop_without_a_quorum(autojump_clock, scene):
     await scene.add_jobs()
     await trio.sleep(1)

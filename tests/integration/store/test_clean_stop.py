@@ -15,28 +15,25 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.config import Config
 from epaxos.embedding import object_port
-from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.endpoint import DRAIN_S
 from tests.conftest import WITHIN_S
-from tests.support.fake_replica import FakeReplica
-from tests.support.gateway import LIMITS, ask, receive_rest, words
-from tests.support.silence import World, world
+from tests.support.gateway import ask, receive_rest, serve_fake, words
+from tests.support.serving import Served, each_way, served
 
-__all__ = ["world"]  # the fixture
+__all__ = ["served"]  # the fixture
 pytestmark = pytest.mark.trio
 
 
-async def sent(world: World, data: bytes) -> trio.abc.Stream:
+async def sent(served: Served, data: bytes) -> trio.abc.Stream:
     """Return a connection to CA whose commands are under way."""
-    await (stream := world.call("CA")).send_all(data)
+    await (stream := served.call("CA")).send_all(data)
     await trio.sleep(0.005)
     return stream
 
 
-async def stop(world: World, within_s: float = DRAIN_S / 4) -> None:
+async def stop(served: Served, within_s: float = DRAIN_S / 4) -> None:
     with trio.fail_after(within_s):
-        await world.gateways["CA"].drain()
-    await world.cluster.stop("CA", cancel=True)
+        await served.stop("CA")
 
 
 @pytest.mark.parametrize(
@@ -49,43 +46,47 @@ async def stop(world: World, within_s: float = DRAIN_S / 4) -> None:
         ("brpop jobs 0; incr n", b"job\r\n:1\r\n"),
     ],
 )
+@each_way
 async def test_drain_answers_the_commands_under_way(
-    autojump_clock: MockClock, world: World, commands: str, end: bytes
+    autojump_clock: MockClock, served: Served, commands: str, end: bytes
 ) -> None:
     for each in "rpush jobs job", "xadd s 1 name job", "xgroup create s g 0":
-        await ask(world.call("CA"), each)
-    stream = await sent(world, words(commands))
-    await stop(world)
+        await ask(served.call("CA"), each)
+    stream = await sent(served, words(commands))
+    await stop(served)
     assert (await receive_rest(stream)).endswith(end)
 
 
-async def test_drain_closes_waiting_clients_without_a_reply(autojump_clock: MockClock, world: World) -> None:
-    await ask(subscriber := world.call("CA"), "subscribe news")
-    streams = [subscriber, world.call("CA"), await sent(world, words("blpop jobs 0; incr n"))]
+@each_way
+async def test_drain_closes_waiting_clients_without_a_reply(autojump_clock: MockClock, served: Served) -> None:
+    await ask(subscriber := served.call("CA"), "subscribe news")
+    streams = [subscriber, served.call("CA"), await sent(served, words("blpop jobs 0; incr n"))]
     await trio.sleep(1)
-    streams.append(await sent(world, words("blpop jobs 0")))
-    await stop(world)
+    streams.append(await sent(served, words("blpop jobs 0")))
+    await stop(served)
     assert [await receive_rest(each) for each in streams] == [b""] * 4
-    assert await ask(world.call("VA"), "exists n") == b":0\r\n"
+    assert await ask(served.call("VA"), "exists n") == b":0\r\n"
 
 
 @pytest.mark.parametrize("cut", [len(words("incr n")), len(words("incr n")) + 5])
+@each_way
 async def test_drain_takes_the_rest_of_a_pipeline(
-    autojump_clock: MockClock, world: World, nursery: trio.Nursery, cut: int
+    autojump_clock: MockClock, served: Served, nursery: trio.Nursery, cut: int
 ) -> None:
     pipeline = words("incr n; incr n")
-    stream = await sent(world, pipeline[:cut])
-    nursery.start_soon(stop, world)
+    stream = await sent(served, pipeline[:cut])
+    nursery.start_soon(stop, served)
     await trio.sleep(0.005)
     await stream.send_all(pipeline[cut:])
     assert await receive_rest(stream) == b":1\r\n:2\r\n"
 
 
 @pytest.mark.parametrize("together", [1, 60])
+@each_way
 async def test_drain_answers_all_that_it_took_from_a_client_that_never_pauses(
-    autojump_clock: MockClock, world: World, together: int
+    autojump_clock: MockClock, served: Served, together: int
 ) -> None:
-    stream = world.call("CA")
+    stream = served.call("CA")
 
     async def send() -> None:
         with pytest.raises(trio.BrokenResourceError):
@@ -96,23 +97,24 @@ async def test_drain_answers_all_that_it_took_from_a_client_that_never_pauses(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send)
         await trio.sleep(0.2)
-        await stop(world, DRAIN_S * 3 / 4)
+        await stop(served, DRAIN_S * 3 / 4)
         answered = (await receive_rest(stream)).count(b":")
         nursery.cancel_scope.cancel()
-    assert answered and await ask(world.call("VA"), "incrby n 0") == b":%d\r\n" % answered
+    assert answered and await ask(served.call("VA"), "incrby n 0") == b":%d\r\n" % answered
 
 
-async def test_drain_ends_in_time_without_a_quorum(autojump_clock: MockClock, world: World) -> None:
-    world.cut_off("CA")
-    await sent(world, words("incr n"))
-    await stop(world, DRAIN_S + 0.1)
+@each_way
+async def test_drain_ends_in_time_without_a_quorum(autojump_clock: MockClock, served: Served) -> None:
+    served.cut_off("CA")
+    await sent(served, words("incr n"))
+    await stop(served, DRAIN_S + 0.1)
 
 
 async def test_a_reply_in_the_kernel_survives_a_further_command(nursery: trio.Nursery) -> None:
-    replica, stopping, value = FakeReplica(), trio.Event(), bytes(15_000)
+    stopping, value = trio.Event(), bytes(15_000)
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = listener.socket.getsockname()
-    nursery.start_soon(partial(serve_clients, replica, [listener], limits=LIMITS, until=stopping.wait))
+    nursery.start_soon(partial(serve_fake, [listener], until=stopping.wait))
     with trio.socket.socket() as narrow, trio.fail_after(WITHIN_S):
         narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
         await narrow.connect(address)
@@ -132,7 +134,7 @@ async def test_a_stop_outlasts_a_client_that_goes_while_its_reply_is_in_the_kern
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     with trio.fail_after(WITHIN_S):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(serve_clients, FakeReplica(), [listener], limits=LIMITS, until=stopping.wait))
+            nursery.start_soon(partial(serve_fake, [listener], until=stopping.wait))
             with trio.socket.socket() as narrow:
                 narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
                 await narrow.connect(listener.socket.getsockname())

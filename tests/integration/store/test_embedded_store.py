@@ -1,21 +1,29 @@
-"""`serve_clients` at a real replica, which fetches snapshots and has a memory limit."""
+"""`serve_clients` at a real replica, which fetches snapshots, has a memory limit, and can be removed."""
 
 from __future__ import annotations
 
 import weakref
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import pytest
 import trio
 
 import epaxos
+from epaxos.config.reload import LiveConfig
+from epaxos.embedding.restart import during_incarnation
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
+from epaxos.testing.virtual.network import Wire, stream_pair
+from tests.support.client_ports import Listener
 from tests.support.cluster import KIB, cut_off, place, set_world, small, until
 from tests.support.gateway import Site, ask, expect, receive_rest, words
+from tests.support.serving import each_way, served
 
+__all__ = ["served"]  # the fixture
 pytestmark = pytest.mark.trio
 
 
@@ -118,9 +126,78 @@ async def test_a_client_and_the_program_never_share_a_connection_id(autojump_clo
     ):
         ids = []
 
-        async def draw(handle):
-            ids.extend(handle.dispatcher.new_connection_id() for _ in range(100))
+        async def draw(dispatcher):
+            ids.extend(dispatcher.new_connection_id() for _ in range(100))
 
-        await draw(replica)
-        await replica.dispatcher.during_incarnation(draw)
+        await draw(replica.dispatcher)
+        await during_incarnation(replica.dispatcher, draw)
         assert len(set(ids)) == 200
+
+
+@each_way
+async def test_the_status_counts_the_clients(autojump_clock, served) -> None:
+    await expect(served.call("CA"), "ping", replies=b"+PONG\r\n")
+    assert served.cluster.replicas["CA"].status()["clients"]["connected"] == 1
+
+
+@each_way
+async def test_a_reload_reaches_open_and_new_connections(autojump_clock, served) -> None:
+    await expect(before := served.call("CA"), "ping", replies=b"+PONG\r\n")
+    served.lives["CA"].set(replace(served.cluster.config, password=b"new"))
+    assert await receive_rest(before) == b""
+    assert (await ask(served.call("CA"), "ping")).startswith(b"-NOAUTH")
+    await expect(served.call("CA"), "auth new; ping", replies=b"+OK\r\n+PONG\r\n")
+
+
+@each_way
+async def test_a_removal_is_quick_although_clients_reconnect(autojump_clock, served, nursery) -> None:
+    async def keep_counting() -> None:
+        while True:
+            async with served.call("IR") as stream:
+                with suppress(trio.BrokenResourceError):
+                    while (await ask(stream, "incr n")).startswith(b":"):
+                        pass
+            await trio.sleep(0.007)
+
+    nursery.start_soon(keep_counting)
+    await trio.sleep(0.5)
+    with trio.fail_after(3):
+        await served.cluster.replicas["CA"].remove_members("IR")
+    assert b"IR was removed" in await ask(served.call("IR"), "blpop jobs 0")
+    assert b"members" in await ask(served.call("IR"), "epaxos members"), "native clients ask it for its successors"
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_password_of_the_program_outlasts_a_reload_and_a_removal(autojump_clock, cluster_text) -> None:
+    config = small(cluster_text(3))
+    live, listener = LiveConfig(config), Listener(config.replica("IR").client)
+
+    def call():
+        mine, theirs = stream_pair(Wire(), Wire())
+        listener.calls.send_nowait(theirs)
+        return mine
+
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start("CA", "VA")
+        opening = epaxos.open_replica(machine=Kv, **place(cluster, "IR") | {"config": live})
+        async with opening as replica, trio.open_nursery() as serving:
+            serving.start_soon(partial(serve_clients, replica, [listener], limits=config.limits, password=b"own"))
+            await trio.sleep(3)
+            live.set(replace(config))
+            assert (await ask(call(), "ping")).startswith(b"-NOAUTH")
+            await cluster.replicas["CA"].remove_members("IR")
+            assert (await ask(call(), "epaxos status")).startswith(b"-NOAUTH")
+            assert await ask(call(), "auth own") == b"+OK\r\n"
+            serving.cancel_scope.cancel()
+
+
+async def test_the_port_closes_when_the_replica_has_ended(autojump_clock, cluster_text, nursery) -> None:
+    config = small(cluster_text(1))
+    listener = Listener(config.replica("CA").client)
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        nursery.start_soon(partial(serve_clients, cluster.replicas["CA"], [listener], limits=config.limits))
+        await trio.sleep(1)
+        await cluster.stop()
+        await trio.sleep(1)
+    assert not listener.calls.statistics().open_receive_channels

@@ -18,14 +18,14 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.kv.parse.items import Item, Local, ParseLimits
 from epaxos.kv.parse.resp import Parser
 from epaxos.kv.server import sessions
-from epaxos.kv.server.gateway import Gateway, serve_clients
+from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.scripts import Scripts
 from epaxos.kv.server.shares import Shares
 from epaxos.observe.log import Log
 from epaxos.packing import unpack_commands
 from epaxos.security.users import Users
 from tests.support.fake_replica import FakeReplica, request
-from tests.support.gateway import LIMITS, connected, receive, receive_rest, settled
+from tests.support.gateway import LIMITS, connected, receive, receive_rest, serve_fake, settled
 
 pytestmark = pytest.mark.trio
 
@@ -362,7 +362,7 @@ async def test_redis_py_is_at_home(protocol: int) -> None:
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: serve_clients(FakeReplica(), listeners, limits=LIMITS))
+        nursery.start_soon(serve_fake, listeners)
         await trio.to_thread.run_sync(exercise, port, protocol)
         nursery.cancel_scope.cancel()
 
