@@ -124,7 +124,7 @@ class Stages:
     @property
     def sealed(self) -> Position:
         """The position that the table stores at a clean close, when it has all write batches and needs no WAL."""
-        assert self._applied == self.newest, "the log has what the table lacks"
+        assert self.is_empty, "the log has what the table lacks"
         return Position(0, self._applied)
 
     def write(self, batch: WriteBatch) -> None:
@@ -174,6 +174,11 @@ class Stages:
     def is_waiting(self) -> bool:
         """True if a write batch waits for its place in the WAL, or the WAL is full enough for a commit of the table."""
         return bool(self._held) or self.log.used_bytes >= TAKE_SHARE * self.log.size_bytes
+
+    @property
+    def is_empty(self) -> bool:
+        """True if the table has every write batch."""
+        return self._applied == self.newest
 
     @property
     def is_taking(self) -> bool:
