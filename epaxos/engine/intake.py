@@ -1,6 +1,6 @@
 """The intake: the checks that a client's commands pass before they are queued, or read from the local state.
 
-`Engine` passes in every `Submit`, and the reports about the disk. A command that is rejected here was not proposed, so
+`Engine` passes in every `Submit`, and the reports of the backlog. A command that is rejected here was not proposed, so
 it has certainly not been applied.
 
 The *backlog* is the size of the writes that wait for the disk. At 100 % the store fails, so load is shed well before. A
@@ -17,7 +17,7 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pressure import MemoryPressure, Pressure, pressure, refusal
+from epaxos.engine.batching.pressure import MemoryPressure
 from epaxos.engine.epochs.configuration import NO_MEMBER
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.output import Output
@@ -28,7 +28,6 @@ from epaxos.engine.submission import Backlog, Cleanup, StaleRead, Submit
 from epaxos.errors import Rejected
 from epaxos.packing import unpack_commands
 from epaxos.sessions.stamps import SessionId
-from epaxos.storage.interface import FreeSpace
 
 PEERS_WAIT_PERCENT: Final = 25
 """While the disk's backlog is at least this high, no messages of peers are read.
@@ -59,23 +58,16 @@ class Intake:
         self._limits = admission.limits
         self._applier = applier
         self._checkpoints = checkpoints
+        self._space = checkpoints.space
         self._stale = stale
         self._expiry = expiry
         self._memory = memory
         self.backlog_percent = 0
         """The size of the writes that wait for the disk, as in `Backlog`."""
-        self.no_room: Rejected | None = None
-        """The rejection that writes get while the disk is down to its reserve, or None."""
 
     def on_backlog(self, item: Backlog) -> None:
         """Record how far the disk is behind."""
         self.backlog_percent = item.percent
-
-    def on_free_space(self, item: FreeSpace) -> None:
-        """Record the free space of the disk, for writes and for snapshots."""
-        self._checkpoints.free_space = item
-        is_full = pressure(item, self._limits.reserve_bytes) is Pressure.FULL
-        self.no_room = refusal(item) if is_full else None
 
     def request(self, request: Submit) -> None:
         """Route a client's commands to the queue or to the stale reads, or reject them if neither can serve.
@@ -95,22 +87,25 @@ class Intake:
     def _submit(self, submit: Submit) -> None:
         """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
 
-        While the disk is full, only reads, barriers and submissions without a client are queued. A barrier may be the
-        checkpoint or the change of members that frees space. A submission without a client cleans up what a client has
-        left behind. While any replica is at its memory limit, only commands that need no more memory are queued, such
-        as reads and deletes: once a write is proposed, no replica can refuse it. If both the disk and the memory are
-        full, the rule for the disk applies, since it refuses deletes too.
+        While the disk is full, or any replica is at its memory limit, only commands that do not make the state grow are
+        queued, such as reads and deletes: once a write is proposed, no replica can refuse it. A delete is logged too,
+        so a disk that has used half of its reserve refuses deletes as well.
+
+        Barriers and submissions without a client are always queued. A barrier may be the checkpoint or the change of
+        members that frees space. A submission without a client cleans up what a client has left behind.
         """
+        refusal = self._space.refusal or self._memory.refusal
         if self.backlog_percent >= CLIENTS_WAIT_PERCENT:
             detail = f"the disk is behind, with {self.backlog_percent} % of the backlog that it can take"
             submit.waiter.fail(0, submit.count, Rejected("busy", detail))
         elif is_opening(submit.run) and (refused := self._refuse_session(submit.run)):
             submit.waiter.fail(0, submit.count, refused)
-        elif self._memory.refusal and not self.no_room and not isinstance(submit.waiter, Cleanup):
-            self._queue.submit(self._out.now.mono_us, submit, writes=self._memory.refusal, passes=self._memory.passes)
+        elif refusal is None or isinstance(submit.waiter, Cleanup):
+            self._queue.submit(self._out.now.mono_us, submit)
+        elif self._space.can_free():
+            self._queue.submit(self._out.now.mono_us, submit, writes=refusal, passes=self._memory.passes)
         else:
-            refused = None if self.no_room is None or isinstance(submit.waiter, Cleanup) else self.no_room
-            self._queue.submit(self._out.now.mono_us, submit, writes=refused)
+            self._queue.submit(self._out.now.mono_us, submit, writes=refusal)
 
     def _refuse_session(self, packed: bytes) -> Rejected | None:
         """Return why a session may not be opened, or None.

@@ -54,6 +54,14 @@ def scan_garbage(records: _Records, first: bytes, last: bytes) -> Iterator[tuple
         yield from scan_keys(records, first, last)
 
 
+def first_garbage(records: _Records, first: bytes, last: bytes) -> bytes | None:
+    """Return the first key of `scan_garbage`, or None. This needs no scan if that key is `first`."""
+    with suppress(SpoiledRecord):
+        if records.get(first) is not None:
+            return first
+    return next((key for key, _ in scan_garbage(records, first, last)), None)
+
+
 def scan_keys(records: _Records, first: bytes, last: bytes) -> Iterator[tuple[bytes, int]]:
     """Yield the key and the size of each record in a range, also if its value is damaged. Raises CorruptKey.
 

@@ -7,7 +7,7 @@ replicas take a snapshot. Its *base* is what a voter needs besides that snapshot
 
 `Reconfiguration` moves the `EpochLog` from epoch to epoch, and the other parts read the present epoch from it. SCCs are
 numbered through all epochs, so the number of an SCC identifies its epoch. An epoch's records stay until compaction has
-passed it (`learner/cleaner.py`).
+passed them (`engine/eraser.py`).
 """
 
 from __future__ import annotations
@@ -23,15 +23,23 @@ from epaxos.command import Payload
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.non_voter import NoProtocol, Position
 from epaxos.engine.epochs.position import CheckpointPosition
-from epaxos.engine.epochs.record_keys import EPOCHS, EPOCHS_END, Records, epoch_key, protocol_log, pulled_key
+from epaxos.engine.epochs.record_keys import (
+    EPOCHS,
+    EPOCHS_END,
+    Records,
+    epoch_key,
+    protocol_log,
+    protocol_prefix,
+    pulled_key,
+)
 from epaxos.engine.epochs.segment import Base, payload_of
 from epaxos.engine.submission import Limits
 from epaxos.execution.holdback import Holdback
 from epaxos.execution.interface import Executor
 from epaxos.ids import EPOCH, Frontier, InstanceId, Lane
-from epaxos.protocols.interface import CarriesHints, LogView, Protocol, Random
+from epaxos.protocols.interface import CarriesHints, Erases, LogView, Order, Protocol, Random
 from epaxos.protocols.registry import spec_of
-from epaxos.storage.damage import damaged, newer
+from epaxos.storage.damage import SpoiledRecord, damaged, newer
 
 VERSION: Final = 1
 
@@ -136,6 +144,8 @@ class EpochLog:
         self.log = log
         self._build = build
         self._protocols: dict[int, Protocol] = {}
+        self._unerasable: int | None = None
+        """The number of the epoch in which `erase` has met a damaged record."""
         self.following: Epoch | None = None
         """The next epoch, from the execution of the Stop until that is durable.
 
@@ -178,6 +188,23 @@ class EpochLog:
         number = self.epochs.pop(0).number
         self._protocols.pop(number, None)
         return {epoch_key(EPOCHS, number): None}
+
+    def erase(self, epoch: Epoch, low_watermark: Order, count: int) -> Records:
+        """Return the records of `Erases.erase`, for an epoch whose protocol no longer runs.
+
+        The protocol may have to read the end of its log for that. If a record is damaged there, nothing is deleted
+        until compaction has passed the whole epoch. Nobody else may need that record, so it must not stop the replica.
+        """
+        try:
+            protocol = None if epoch.number == self._unerasable else self.protocol(epoch)
+            save = protocol.erase(low_watermark, count) if isinstance(protocol, Erases) else None
+        except SpoiledRecord:
+            self._unerasable = epoch.number
+            return {}
+        if save is None:
+            return {}
+        prefix = protocol_prefix(epoch.number)
+        return {prefix + key: value for key, value in save.puts} | {prefix + key: None for key in save.drops}
 
     def build(self, epoch: Epoch) -> tuple[Protocol, Executor]:
         """Return a new protocol object on the records of an epoch, and its executor."""

@@ -4,30 +4,18 @@ An *epoch* is a period with one protocol and one set of voters, and a *Stop* is 
 batches are those that a learner has copied from a peer. An *SCC* is a group of commands that execute together, and SCCs
 are numbered in the order of their execution.
 
-`Engine._write` calls the `Cleaner` in turns that execute commands, and writes the deletions with the applied record.
-While the disk is full, every turn calls it. An epoch's own record is deleted last, so that a restart still finds the
-epoch whose other records remain.
+`engine/eraser.py` calls the `Cleaner`, and sets its pace. An epoch's own record is deleted last, so that a restart
+still finds the epoch whose other records remain.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
 
 from epaxos.engine.epochs.history import Epoch, EpochLog
 from epaxos.engine.epochs.record_keys import STAGED, VOTES, Records, epoch_key, pulled_key
 from epaxos.protocols.registry import spec_of
 from epaxos.storage.damage import scan_garbage
-
-PACE: Final = 4
-"""The number of records that are deleted for each id that executes. An id has at most two records, so deletion keeps
-up."""
-BYTES_PER_RECORD: Final = 256
-"""One more record is deleted for this many bytes by which the log grows. Otherwise many small old records would hold up
-the deletion of large later ones, and the disk would fill."""
-STEP_RECORDS: Final = 16
-"""The number of records that each step may delete in addition to those of `PACE`. Steps are small, since commands wait
-for the write that deletes them."""
 
 
 class Cleaner:
@@ -44,11 +32,9 @@ class Cleaner:
         """The point of compaction, as the number of an SCC, for which `_ranges` was planned."""
         self.done = 0
         """The point of compaction, as the number of an SCC, up to which no record is left to delete."""
-        self._logged_bytes = 0
-        """The size of the log at the last step."""
 
-    def step(self, gone: int, executed: int, logged_bytes: int) -> Records:
-        """Return the next deletions, now that `executed` more ids have run, and the log has grown to `logged_bytes`.
+    def step(self, gone: int, records_max: int) -> Records:
+        """Return up to `records_max` deletions, besides those of the epochs' own records.
 
         SCCs up to number `gone` are compacted. The record that says so must be in the same write, or an earlier one.
         Otherwise a power cut could leave a replica that offers its peers batches which it has deleted.
@@ -57,10 +43,6 @@ class Cleaner:
         ranges = self._ranges
         if not ranges:
             self._plan(gone)
-            self._logged_bytes = logged_bytes
-        grown_bytes = logged_bytes - self._logged_bytes
-        self._logged_bytes = logged_bytes
-        records_max = STEP_RECORDS + PACE * executed + grown_bytes // BYTES_PER_RECORD
         size_bytes = 0
         while ranges:
             keys = ranges.popleft()
@@ -79,17 +61,20 @@ class Cleaner:
     def _plan(self, gone: int) -> None:
         """Queue the key ranges that compaction up to SCC `gone` has made obsolete.
 
-        An epoch's records are deleted only once compaction has passed its Stop. Until then a restart replays its
-        batches, and peers pull them.
+        An epoch's records are deleted together only once compaction has passed the last batch that they hold. Until
+        then a restart replays those batches, and peers pull them. That batch is the Stop, unless this replica has
+        pulled the end of the epoch.
         """
         # The records of SCC `gone` itself stay. They hold the protocol's data for that checkpoint, without which its
         # snapshot cannot be sent.
         self._ranges.append((pulled_key(self._gone), pulled_key(gone)))
         self._gone = gone
-        oldest = self._epoch_log.at(gone).number
+        oldest = self._epoch_log.at(gone)
         for epoch in self._epoch_log.epochs:
-            if epoch.number < oldest:
+            if epoch.number < oldest.number:
                 self._ranges += [*_ranges_of(epoch), None]
+        if oldest is not self._epoch_log.current and oldest.lane is not None and oldest.is_pulled(gone):
+            self._ranges += _ranges_of(oldest)
 
 
 def _ranges_of(epoch: Epoch) -> list[tuple[bytes, bytes]]:

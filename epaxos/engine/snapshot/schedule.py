@@ -83,7 +83,7 @@ class Schedule(Sleeper):
         self._me: Lane | None = None
         self._n = 1
         self.is_wanted = False
-        """True if a checkpoint is due because a peer or a repair waits for a new snapshot."""
+        """True if a checkpoint is due because a peer, a repair or a full disk waits for a new snapshot."""
         self._proposed_bytes = 0
         """The size of the log when this replica last proposed a checkpoint, or 0 if one has executed since."""
         self._frozen_keys = 0
@@ -158,6 +158,12 @@ class Schedule(Sleeper):
             self.wake_us = min(self.wake_us, now_us + (1 + self._rank) * SOON_US)
         elif self.wake_us == NEVER and not self._is_saved:
             self.wake_us = now_us + OLDEST_US + self._rank * SOON_US
+
+    @property
+    def can_shorten_log(self) -> bool:
+        """True if a checkpoint that this replica proposes now would get a snapshot with further commands."""
+        is_hindered = self._snapshots.is_busy or self._lags() or self._needs_snapshot()
+        return self._me is not None and not self._is_saved and not is_hindered
 
     def _end_wait(self, now_us: int) -> None:
         """Ask for the checkpoint that is due by time. Postpone it while this replica could write no snapshot for it."""

@@ -3,7 +3,7 @@
 Entries that have not executed or are not durable are in memory. The others are read from disk when a follower lags. The
 terms of all entries are in memory, as the few indices at which they change. Indices begin at 1; entry 0 has term 0.
 
-Once a majority has a snapshot of the state, the engine stops reading the entries that it covers (`Compact`). The last
+Once a majority has a snapshot of the state, the engine stops reading the entries that it covers (`Erases`). The last
 of them becomes the *base*, which Raft calls the snapshot index, and the log begins after it. One record holds the index
 of the base, its term, and the state of `Dedup`. The term is needed to compare logs. `Dedup` says which batches the log
 has held already, and cannot be rebuilt without the entries. A replica that lacks compacted entries gets a snapshot
@@ -30,7 +30,7 @@ from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.protocols.interface import LogView
 from epaxos.protocols.leader.dedup import NOTHING_DECIDED, Decided
-from epaxos.storage.damage import SpoiledRecord, damaged, newer, scan_garbage
+from epaxos.storage.damage import SpoiledRecord, damaged, first_garbage, newer
 
 RECORD_VERSION: Final = 1
 ENTRY_HEADER: Final = struct.Struct("<BQ")
@@ -154,13 +154,10 @@ class Entries(abc.ABC):
         """Pairs of (`write_seq`, index): the entries up to the index are on disk once that save is."""
         self.base = base.behind
         """The index of the last entry before the log. It is committed, and has executed here."""
-        first = entry_key(base.behind + 1)
-        self._erased = base.behind
+        self._loaded_base = base.behind
+        self._erased = 0
         """The records of entries up to this index are deleted. The remaining records up to the base are deleted a few
-        at a time, so that no sync takes long. A restart goes on at the first record that is left."""
-        for key, _ in scan_garbage(view, b"l", first):
-            self._erased = int.from_bytes(key[1:], "big") - 1
-            break
+        at a time, so that no sync takes long."""
         self.last = max(base.behind, summary.upto)
         for key, value in view.scan(entry_key(self.last + 1), b"m"):
             self._found(int.from_bytes(key[1:], "big"), value)
@@ -240,13 +237,15 @@ class Entries(abc.ABC):
         """Make `index` the base. No entry up to there is in memory any more."""
         self.base = index
 
-    @property
-    def unerased(self) -> int:
-        """The number of compacted entries whose records are still on the disk."""
-        return self.base - self._erased
-
     def erase(self, count: int) -> range:
-        """Return the indices of up to `count` compacted entries, oldest first. The caller deletes their records."""
+        """Return the indices of up to `count` compacted entries, oldest first. The caller deletes their records.
+
+        Up to the base that the start has found, entries without a record are skipped. An earlier incarnation has
+        deleted them, or has fetched a snapshot in place of millions of them.
+        """
+        if self._erased < self._loaded_base:
+            key = first_garbage(self._view, entry_key(self._erased + 1), entry_key(self._loaded_base + 1))
+            self._erased = self._loaded_base if key is None else int.from_bytes(key[1:], "big") - 1
         erased = range(self._erased + 1, min(self._erased + count, self.base) + 1)
         self._erased += len(erased)
         return erased

@@ -176,7 +176,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="writes-on-a-full-disk",
         story="a replica whose disk is full takes what its clients write",
-        edits=(("epaxos.engine.intake", "self.no_room is None or isinstance(submit.waiter, Cleanup)", "True"),),
+        edits=(("epaxos.engine.intake", "self._space.refusal or self._memory.refusal", "self._memory.refusal"),),
         n=3,
         needs=(FULL_DISK,),
         quick=True,
@@ -184,13 +184,21 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="full-for-ever",
         story="a replica whose disk was full never notices that there is room again",
+        edits=(("epaxos.engine.space", "        self.refusal = None\n", ""),),
+        quick=True,
+    ),
+    Mutant(
+        name="compaction-stored-late",
+        story="compacted records are deleted one step before the point of compaction is stored",
         edits=(
             (
-                "epaxos.engine.intake",
-                "refusal(item) if is_full else None",
-                "refusal(item) if is_full else self.no_room",
+                "epaxos.engine.eraser",
+                "        self._out.save(applied)\n",
+                '        self._out.save(getattr(self, "_late", {}))\n        self._late = applied\n',
             ),
         ),
+        invariant="offered_records",
+        n=3,
         quick=True,
     ),
     Mutant(

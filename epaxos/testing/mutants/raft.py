@@ -151,7 +151,7 @@ RAFT: Final[tuple[Mutant, ...]] = (
     of_leader(
         "raft-begin-unsaid",
         "old entries are deleted, and no record says that the log begins after them",
-        ("leader.member", "self._save(puts, drops, urgent=False)", "self._save((), drops, urgent=False)"),
+        ("leader.member", "return Save(puts=puts, drops", "return Save(puts=(), drops"),
         n=3,
     ),
     of_leader(
@@ -159,19 +159,19 @@ RAFT: Final[tuple[Mutant, ...]] = (
         "old entries are deleted before the record that says that the log begins after them is on disk",
         (
             "leader.member",
-            "self._save(puts, drops, urgent=False)",
-            "self._late = (self._save(self._late, drops, urgent=False), puts)[1]",
+            "        return Save(puts=puts, drops",
+            "        puts, self._late = self._late, puts\n        return Save(puts=puts, drops",
         ),
-        ("leader.member", "        self.unread = 0\n", "        self.unread = 0\n        self._late = ()\n"),
+        ("leader.member", "        self.commit = 0\n", "        self.commit = 0\n        self._late = ()\n"),
         n=3,
     ),
     of_leader(
         "raft-deletes-what-is-read",
-        "the log begins later at once, and after a power cut the engine still gives consumers what was before",
+        "entries are deleted as soon as they leave the memory, while the engine still gives them to consumers",
         (
             "leader.protocol",
-            "max(self.state.unread, event.low_watermark)\n",
-            "event.low_watermark\n        self.state.shorten(0)\n",
+            "GarbageCollect: lambda e: None,",
+            "GarbageCollect: lambda e: state.effects.extend(filter(None, [self.erase(e.low_watermark, 1)])),",
         ),
         n=3,
     ),

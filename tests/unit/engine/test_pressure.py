@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.batching.pressure import Pressure, advice, pressure, refusal
+from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.space import Space, advice, pressure
 from epaxos.storage.interface import FreeSpace
 
 GB = 10**9
@@ -35,7 +36,36 @@ def test_low_disk_space_causes_a_warning_before_writes_are_refused(
         assert pressure(FreeSpace(size_bytes, left_bytes, size_bytes), GB) is expected
 
 
+def test_low_disk_space_causes_a_warning_while_the_next_snapshot_still_fits():
+    def with_left(left_bytes):
+        return pressure(FreeSpace(left_bytes, 100 * GB, 100 * GB), GB, snapshot_bytes=20 * GB)
+
+    assert (with_left(22 * GB), with_left(22 * GB - 1)) == (Pressure.NONE, Pressure.LOW)
+
+
+@pytest.mark.parametrize("size_bytes", [100 * GB, 4 * GB], ids=["the limit", "a quarter of the disk"])
+def test_space_gives_up_pins_then_writes_then_deletes(size_bytes):
+    space = Space(GB if size_bytes > 4 * GB else 3 * GB)
+    for left_bytes, given_up in (2 * GB, 0), (2 * GB - 1, 1), (GB, 1), (GB - 1, 2), (GB // 2, 2), (GB // 2 - 1, 3):
+        space.on_free_space(FreeSpace(left_bytes, size_bytes, size_bytes))
+        assert [space.is_tight, space.is_full, not space.can_free()] == [mark < given_up for mark in range(3)]
+
+
+def test_a_disk_that_stays_full_asks_for_checkpoints_ever_less_often():
+    space = Space(GB)
+
+    def asked_at(seconds):
+        space.on_free_space(FreeSpace(GB - 1, 9 * GB, 9 * GB))
+        return [second for second in seconds if space.take_checkpoint(second * 10**6)]
+
+    assert asked_at(range(2000)) == [0, 10, 30, 70, 150, 310, 630, 1230, 1830]
+    space.on_free_space(FreeSpace(2 * GB, 9 * GB, 9 * GB))
+    assert asked_at(range(2000, 2020)) == [2000, 2010], "a disk that fills again waits for no old pause"
+
+
 def test_a_refusal_for_lack_of_disk_space_says_what_to_do() -> None:
-    assert refusal(FreeSpace(5 * MB, GB, GB)).reason == "no_room"
-    assert "5 MB are left on the disk: delete other files" in str(refusal(FreeSpace(5 * MB, GB, GB)))
+    space = Space(GB)
+    space.on_free_space(FreeSpace(5 * MB, GB, GB))
+    assert space.refusal is not None and space.refusal.reason == "no_room"
+    assert "5 MB are left on the disk: delete other files" in str(space.refusal)
     assert "6 MB are left of limits.map_bytes: raise it" in advice(FreeSpace(GB, 6 * MB, GB))

@@ -7,10 +7,9 @@ from random import Random
 import pytest
 
 from epaxos import cbor
-from epaxos.errors import StorageError
+from epaxos.errors import InvariantBroken, StorageError
 from epaxos.ids import Frontier
-from epaxos.protocols.deletion_pace import ERASE_US, ERASED_FOR_EACH
-from epaxos.protocols.interface import Compact, Event, GarbageCollect, Now, ProtocolConfig, Start, index_id
+from epaxos.protocols.interface import Event, GarbageCollect, Now, ProtocolConfig, Start, index_id
 from epaxos.protocols.leader.entries import BASE_KEY, Base, encode_base, entry_key
 from epaxos.protocols.leader.protocol import TICK
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
@@ -33,6 +32,11 @@ def _tell(cluster: ByHand, i: int, event: Event) -> None:
     assert not raft(cluster, i).step(Now(cluster.clock_us(i), cluster.clock_us(i)), event)
 
 
+def _erase(cluster: ByHand, i: int, upto: int, count: int = 100) -> bool:
+    """Do what the eraser of site `i` does. The records are written with its next turn."""
+    return cluster.sites[i].engine._runner.erase(upto, count)
+
+
 def _settle_without(cluster: ByHand, i: int) -> None:
     """Deliver everything but what is from or for site `i`, which is lost."""
     while cluster.drop(source=i) + cluster.drop(target=i) or cluster.flights:
@@ -45,28 +49,24 @@ def _entries(cluster: ByHand, i: int) -> list[int]:
     return [int.from_bytes(key[1:], "big") for key, _ in cluster.sites[i].disk.scan(b"l", b"m")]
 
 
-def test_compacted_raft_entries_are_deleted_a_few_at_a_time_as_later_entries_execute() -> None:
+def test_compacted_raft_entries_are_deleted_as_many_at_a_time_as_the_engine_asks() -> None:
     cluster = led()
     _executes(cluster, 9)
-    _tell(cluster, 1, Compact(low_watermark=8))
-    assert _entries(cluster, 1) == list(range(1, 11))
-    assert raft(cluster, 1).recall(index_id(8)) is not None, "it goes with the next execution"
-    for executed in range(1, 7):
-        _executes(cluster, 1, heal_us=ERASE_US // 5)
-        assert _entries(cluster, 1) == list(range(min(ERASED_FOR_EACH * executed, 8) + 1, 11 + executed))
+    for step in range(1, 4):
+        assert _erase(cluster, 1, 8, count=3)
+        _executes(cluster, 1)
+        assert _entries(cluster, 1) == list(range(min(3 * step, 8) + 1, 11 + step))
         assert raft(cluster, 1).recall(index_id(8)) is None
         assert raft(cluster, 1).recall(index_id(9)) is not None
-    assert _entries(cluster, 0) == list(range(1, 17)), "the others keep theirs"
+    assert not _erase(cluster, 1, 8)
+    assert _entries(cluster, 0) == list(range(1, 14)), "the others keep theirs"
 
 
-def test_timer_deletes_compacted_entries_only_once_an_execution_has_recorded_the_compaction():
+def test_raft_refuses_to_delete_an_entry_that_no_executed_checkpoint_follows():
     cluster = led()
     _executes(cluster, 9)
-    _tell(cluster, 1, Compact(low_watermark=8))
-    cluster.heal(3 * ERASE_US)
-    assert _entries(cluster, 1) == list(range(1, 11))
-    _executes(cluster, 1, heal_us=3 * ERASE_US)
-    assert _entries(cluster, 1) == [9, 10, 11]
+    with pytest.raises(InvariantBroken, match="still needed"):
+        _erase(cluster, 1, 10)
 
 
 def test_raft_entries_dropped_from_memory_stay_readable_on_disk_until_compaction() -> None:
@@ -83,7 +83,7 @@ def test_a_late_message_about_deleted_entries_changes_nothing() -> None:
     (late,) = (each for each in cluster.pick(AppendEntries, target=1) if each.message.payload is not None)
     cluster.settle()
     _executes(cluster, 5)
-    _tell(cluster, 1, Compact(low_watermark=5))
+    _erase(cluster, 1, 5)
     _executes(cluster, 1)
     log = raft(cluster, 1).state.log
     assert late.message.prev_index < log.base == 5 and log.last == 8
@@ -99,8 +99,8 @@ def test_a_late_message_about_deleted_entries_changes_nothing() -> None:
 def test_a_new_leader_with_a_compacted_log_replaces_uncommitted_entries_of_a_follower() -> None:
     cluster = led()
     _executes(cluster, 8)
-    _tell(cluster, 1, Compact(low_watermark=7))
-    _tell(cluster, 2, Compact(low_watermark=3))
+    _erase(cluster, 1, 7)
+    _erase(cluster, 2, 3)
     _executes(cluster, 1)
     for connection_id in range(3):
         cluster.submit(0, append("k", "y"), connection_id=connection_id + 2)
@@ -133,7 +133,7 @@ def test_a_leader_does_not_rewind_a_follower_to_entries_that_it_has_deleted() ->
     cluster.deliver(refusal)
     cluster.drop(target=2)
     assert progress.next == 2, "a copy of the refusal takes the leader back"
-    _tell(cluster, 0, Compact(low_watermark=5))
+    _erase(cluster, 0, 5)
     cluster.submit(0, append("k", "x"))
     _settle_without(cluster, 2)
     assert progress.next == 6

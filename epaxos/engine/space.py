@@ -1,0 +1,127 @@
+"""The one owner of a replica's disk space. It says what the disk can still afford.
+
+Every replica stores the commands of all, so all disks may fill up together. Only a snapshot lets the log be deleted, so
+room for a snapshot is the last thing to go. There are three marks, which are measured in `limits.reserve_bytes`:
+
+    free space below    the disk is    the replica gives up
+    two reserves        *tight*        what it retains for others: pins, and the log for a replica that is away
+    one reserve         *full*         commands that may need space. A checkpoint is due, however short the log is
+    half a reserve                     deletes and snapshots. The rest is for reads and the commands of other replicas
+
+The log that `limits.log_bytes` retains is promised to consumers, and is never given up.
+
+The shell measures the free space, and passes it as the input `FreeSpace`. `Retention`, `Intake` and `Checkpoints` ask
+`Space`, and `eraser.py` deletes what they have given up.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.engine.alarms import Sleeper
+from epaxos.engine.batching.pressure import Pressure
+from epaxos.errors import Rejected
+from epaxos.protocols.interface import NEVER
+from epaxos.storage.interface import FreeSpace
+
+PAUSE_US_MIN: Final = 10_000_000
+"""The first pause between two checkpoints that a full disk asks for. Every replica writes its whole state at each of
+them, and another program may keep this one disk full for days. So the pause doubles."""
+PAUSE_US_MAX: Final = 600_000_000
+"""The longest of those pauses, and so the longest wait for the snapshot that follows an operator's deletes."""
+
+
+class Space(Sleeper):
+    """The free space of the disk, on the scale of the three marks.
+
+    While the disk is tight, the engine tries to free some at `wake_us`, since no write may come to cause that.
+    """
+
+    def __init__(self, reserve_bytes: int) -> None:
+        """`reserve_bytes` is the limit of that name."""
+        self._limit_bytes = reserve_bytes
+        self._reserve_bytes = reserve_bytes
+        self.measured = FreeSpace(NEVER, NEVER, NEVER)
+        """The free space, as the driver last reported it."""
+        self.is_tight = False
+        """True if the replica retains nothing for others."""
+        self.refusal: Rejected | None = None
+        """The rejection of commands that may need space, or None unless the disk is full."""
+        self._asked_us = -NEVER
+        """The time at which the disk last asked for a checkpoint."""
+        self._pause_us = 0
+        """The pause after that, or 0 if the disk has had room since."""
+
+    def on_free_space(self, measured: FreeSpace) -> None:
+        """Place a new measurement on the scale."""
+        self.measured = measured
+        self._reserve_bytes = _reserve_of(measured, self._limit_bytes)
+        self.is_tight = measured.free_bytes < 2 * self._reserve_bytes
+        self.refusal = None
+        if measured.free_bytes < self._reserve_bytes:
+            self.refusal = Rejected("no_room", f"this replica takes no writes: {how_to_get_space(measured)}")
+        if not self.is_tight:
+            self.wake_us = NEVER
+            self._pause_us = 0
+        elif self.wake_us == NEVER:
+            self.wake_us = 0
+
+    @property
+    def is_full(self) -> bool:
+        """True if commands that may need space are refused."""
+        return self.refusal is not None
+
+    def can_free(self, needs_bytes: int = 0) -> bool:
+        """True if a delete or a snapshot may still take so many bytes, since it frees more in the end."""
+        return self.measured.free_bytes - needs_bytes >= self._reserve_bytes // 2
+
+    @property
+    def spare_bytes(self) -> int:
+        """The free space that is left before the disk is full."""
+        return max(0, self.measured.free_bytes - self._reserve_bytes)
+
+    def take_checkpoint(self, now_us: int) -> bool:
+        """Return True if the disk needs a checkpoint now, and count that as asked for.
+
+        A checkpoint is otherwise due when the log has grown, and the log of a full disk does not grow.
+        """
+        if not self.is_full or not self.can_free() or now_us < self._asked_us + max(self._pause_us, PAUSE_US_MIN):
+            return False
+        self._asked_us = now_us
+        self._pause_us = min(max(2 * self._pause_us, PAUSE_US_MIN), PAUSE_US_MAX)
+        return True
+
+
+def _reserve_of(free_space: FreeSpace, reserve_bytes: int) -> int:
+    """Return the reserve of this disk. `reserve_bytes` is the limit of that name.
+
+    The reserve is at most a quarter of the total, or a disk that is smaller than the limit would never take a write.
+    """
+    return min(reserve_bytes, free_space.size_bytes // 4)
+
+
+def pressure(free_space: FreeSpace, reserve_bytes: int, snapshot_bytes: int = 0) -> Pressure:
+    """Return what an operator is told about this much free space. `reserve_bytes` is the limit of that name.
+
+    Space is low with less than a tenth free, or if the next snapshot would make the disk tight. `snapshot_bytes` is the
+    size of the last one. A replica that has no room for a snapshot cannot delete its log, so the warning must come
+    while one still fits.
+    """
+    reserve_bytes = _reserve_of(free_space, reserve_bytes)
+    if free_space.free_bytes < reserve_bytes:
+        return Pressure.FULL
+    if free_space.free_bytes < max(2 * reserve_bytes + snapshot_bytes, free_space.size_bytes // 10):
+        return Pressure.LOW
+    return Pressure.NONE
+
+
+def how_to_get_space(free_space: FreeSpace) -> str:
+    """Return a text that says how much space is free, and how to get more."""
+    if free_space.map_bytes < free_space.disk_bytes:
+        return f"{free_space.map_bytes / 1e6:.0f} MB are left of {free_space.cap}: raise it, then restart the replica"
+    return f"{free_space.disk_bytes / 1e6:.0f} MB are left on the disk: delete other files there, or enlarge it"
+
+
+def advice(free_space: FreeSpace) -> str:
+    """Return a text for the operator: how to get more space, and how to need less."""
+    return f"{how_to_get_space(free_space)}. To need less space, delete data or lower limits.log_bytes"
