@@ -6,7 +6,7 @@ A seed draws a cluster, its features and a few steps. Everything runs in one thr
 | files | job |
 |---|---|
 | `hosts`, `directory_store`, `system`, `commands`, `objects` | the virtual machines, and their programs |
-| `network`, `connection`, `agenda` | the virtual TCP between them |
+| `network`, `connection`, `agenda` | their ports and paths, on the TCP of `virtual/network.py` |
 | `ledger`, `cluster`, `world` | the model: what each command reported, and what is broken |
 | `changes`, `leases`, `backups`, `keys`, `health` | the commands of the operator, with the checks of their reports |
 | `faults`, `accidents`, `divergence`, `findings` | the faults and mistakes, with their remedies |

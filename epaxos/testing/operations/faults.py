@@ -52,7 +52,7 @@ def break_links(world: World, host: Host) -> None:
     others = [each for each in world.cluster.hosts if each is not host]
     kind = world.rng.choice(["no link", "no calls from the first", "no calls to the first", "silent link"])
     for other in others if world.rng.random() < 0.5 else world.rng.sample(others, min(1, len(others))):
-        world.network.path(host, other).is_silent |= kind == "silent link"
+        world.network.path(host, other).stalled |= kind == "silent link"
         if kind in ("no link", "no calls from the first"):
             world.network.block(host, other)
         if kind in ("no link", "no calls to the first"):

@@ -51,6 +51,8 @@ class Host:
     """The keys of the records that fail their checksum, until they are written again."""
     on_write: Callable[[WriteBatch], object] | None = None
     """Gets each write batch that its replica writes."""
+    on_dial: Callable[[Any, Process], object] | None = None
+    """Gets each `Socket` that it opens, and the process at the other end."""
     release: Release = field(default_factory=Release)
     """The installed release of the program that embeds its replica."""
     started_version: int = 0

@@ -112,7 +112,7 @@ async def freeze_holder(world: World) -> None:
     world.tell(f"-- {host} is frozen for {seconds} s, and cut off")
     host.frozen_until_us = now_us() + round(seconds * 1e6)
     for other in others:
-        world.network.path(host, other).is_silent = world.network.path(other, host).is_silent = True
+        world.network.path(host, other).stalled = world.network.path(other, host).stalled = True
     with trio.move_on_after(seconds):
         await world.writes(rng.choice([each for each in cluster.voters if each is not host]))
     with trio.move_on_at(host.frozen_until_us / 1e6 + 0.2):

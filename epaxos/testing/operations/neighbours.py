@@ -56,8 +56,8 @@ class Neighbour:
         sockets = [await self.world.network.dial(*self.host.client) for _ in range(count)]
         self.sockets += sockets
         for socket in sockets:
-            socket.window_bytes = _WINDOW_BYTES
-            await socket.send_all(b"".join(map(encode, [("AUTH", PASSWORD)] * self.world.has_password + [*commands])))
+            socket.set_window(_WINDOW_BYTES)
+            await _send(socket, b"".join(map(encode, [("AUTH", PASSWORD)] * self.world.has_password + [*commands])))
         await trio.sleep(0.3)
         return sockets
 
@@ -65,7 +65,7 @@ class Neighbour:
         """Send data that the replica has to keep. `data` wraps a part that is new each time."""
         for part in range(_PARTS):
             for socket in sockets:
-                await socket.send_all(data(b"%d" % part * _PART_BYTES))
+                await _send(socket, data(b"%d" % part * _PART_BYTES))
                 await trio.sleep(0.01)
                 self._kept[socket] += _PART_BYTES
 
@@ -75,6 +75,11 @@ class Neighbour:
         return sum(self._kept[socket] + end.unsent for socket, end in ends if isinstance(end, Connection))
 
 
+async def _send(socket: Socket, data: bytes) -> None:
+    with suppress(trio.BrokenResourceError):  # the replica may close a neighbour's connection
+        await socket.send_all(data)
+
+
 # -------------------------------------------------------------------------------------------------------------- clients
 
 
@@ -82,7 +87,7 @@ async def _listener(neighbour: Neighbour, listen: Words, tell: Words, *, reads: 
     sockets = await neighbour.connect(_CROWD, listen)
     (teller,) = await neighbour.connect(1)
     for _ in range(2 * _PARTS):
-        await teller.send_all(encode(tell))
+        await _send(teller, encode(tell))
         await trio.sleep(0.1)
         for socket in sockets if reads else ():
             with trio.move_on_after(0.001):
@@ -110,7 +115,7 @@ async def _watched_keys(neighbour: Neighbour) -> None:
 async def _unfinished_commands(neighbour: Neighbour) -> None:
     sockets = await neighbour.connect(_CROWD)
     for socket in sockets:
-        await socket.send_all(b"*%d\r\n$4\r\nPING\r\n" % (2 * _PARTS))
+        await _send(socket, b"*%d\r\n$4\r\nPING\r\n" % (2 * _PARTS))
     await neighbour.hoard(sockets, lambda part: b"$%d\r\n%b\r\n" % (len(part), part))
 
 
@@ -121,9 +126,9 @@ async def _stuck_backup(neighbour: Neighbour) -> None:
 
 async def _flood(neighbour: Neighbour, command: Callable[[int], Words], count: int) -> None:
     (socket,) = await neighbour.connect(1)
-    socket.window_bytes = None
+    socket.set_window(None)
     for burst in range(_PARTS):
-        await socket.send_all(b"".join(encode(command(burst * count + at)) for at in range(count)))
+        await _send(socket, b"".join(encode(command(burst * count + at)) for at in range(count)))
         await trio.sleep(0.05)
 
 
@@ -220,7 +225,7 @@ async def _bad_links(world: World, kind: str, host: Host, others: list[Host]) ->
         if kind == _SMALL_PACKETS:
             there.packet_bytes_max = back.packet_bytes_max = _PACKET_BYTES
         else:
-            (back if kind == "links that only send" else there).is_silent = True
+            (back if kind == "links that only send" else there).stalled = True
         world.trouble(kind, [host, other], partial(world.network.heal, host, other))
 
     async def write_in_turn(sites: list[Host], served: list[Host]) -> None:

@@ -83,26 +83,26 @@ class Network:
         self._paths: dict[tuple[Host, Host], Path] = {}
 
     def path(self, source: Host, target: Host) -> Path:
-        """Return the path from one host to another."""
+        """Return the path from one host to another. That of a client has no delay, and no bound on its window."""
         if (source, target) not in self._paths:
             delay_us = self._delay_us() if source.name and target.name else 0
-            self._paths[source, target], self._paths[target, source] = Path(delay_us), Path(delay_us)
+            for ends in (source, target), (target, source):
+                path = self._paths[ends] = Path(delay_us)
+                path.window_bytes = path.window_bytes if delay_us else sys.maxsize
         return self._paths[source, target]
 
     def block(self, source: Host, target: Host) -> None:
         """Break the connections that `source` has opened to `target`, and refuse new ones, as a firewall does."""
-        self.path(source, target).is_blocked = True
+        self.path(source, target).cut = True
         for socket in self.path(source, target).calls:
             socket.reset()
 
     def heal(self, one: Host, other: Host) -> None:
         """End the blocks, the losses and the silence between two hosts."""
         for path in self.path(one, other), self.path(other, one):
-            path.is_blocked = path.is_silent = False
+            path.cut = False
             path.packet_bytes_max = sys.maxsize
-            for socket in path.calls:
-                self.agenda.add(0, socket.deliver)
-                self.agenda.add(0, socket.other.deliver)
+            path.flow()
 
     async def dial(self, host: str, port: int) -> Socket:
         """As `trio.open_tcp_stream`."""
@@ -111,14 +111,16 @@ class Network:
         if (listener := self.ports.get(address)) is not None and listener.is_listening:
             there, back = self.path(process.host, listener.process.host), self.path(listener.process.host, process.host)
             await trio.sleep(2 * there.delay_us / 1e6)
-            while there.is_silent or back.is_silent:  # noqa: ASYNC110 (TCP repeats its first packet)
+            while there.stalled or back.stalled:  # noqa: ASYNC110 (TCP repeats its first packet)
                 await trio.sleep(1)
-            if self.ports.get(address) is listener and not (there.is_blocked or process.is_killed):
-                mine, theirs = Socket(self.agenda, there), Socket(self.agenda, back)
-                mine.other, theirs.other = theirs, mine
+            if self.ports.get(address) is listener and not (there.cut or process.is_killed):
+                mine, theirs = Socket.pair(there, back)
+                mine.agenda = theirs.agenda = self.agenda
                 there.calls.append(mine)
                 process.at_exit.append(mine.close)
                 listener.process.at_exit.append(theirs.close)
                 listener.backlog.send_nowait(theirs)
+                if process.host.on_dial is not None:
+                    process.host.on_dial(mine, listener.process)
                 return mine
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")

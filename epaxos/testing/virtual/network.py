@@ -3,15 +3,19 @@
 Every ordered pair of places has a `Wire`. All present and future connections between them share its state. A stream is
 like TCP: it cuts data anywhere, holds a bounded amount in flight, makes the sender wait for more, and loses what was in
 flight when it breaks. It may also break at one end only, and is then half-open.
+
+This is the one model of TCP for whole replicas. `open_cluster` uses its streams from tasks. The test of operations
+serves the same streams from callbacks, which is faster: see `operations/connection.py`.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
+import sys
 from collections import deque
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, Self
 
 import trio
 
@@ -41,6 +45,11 @@ class Wire:
         self.bytes_per_s: int | None = None
         """The rate at which bytes enter it, or None for no limit."""
         self.window_bytes = WINDOW_BYTES
+        self.packet_bytes_max = sys.maxsize
+        """Larger data never arrives, and so nothing after it in its connection does."""
+        self.has_prompt_ends = True
+        """True if the other end learns of a close at once. Otherwise the close travels like data, and a closed end
+        answers data with a reset."""
         self.stalled = False
         """True while nothing arrives and nothing breaks. Sent data waits."""
         self.cut = False
@@ -56,7 +65,7 @@ class Wire:
         """Let everything that was stalled arrive."""
         self.stalled = False
         for pipe in self.pipes:
-            pipe.changed.unpark_all()
+            pipe.wake_both()
 
     def reset(self) -> int:
         """Break every connection and lose what was in flight. Returns the number of connections."""
@@ -66,89 +75,177 @@ class Wire:
         return len(pipes)
 
 
+def _nobody(due_us: int) -> None:
+    pass
+
+
 class _Pipe:
-    """One direction of one connection."""
+    """One direction of one connection. `offer` and `take` never wait."""
 
     def __init__(self, wire: Wire) -> None:
         self.wire = wire
-        self.changed = trio.lowlevel.ParkingLot()
+        self.own_window_bytes: int | None = None
+        """If set, it takes the place of the wire's window."""
+        self.tap: Callable[[bytes], object] | None = None
+        self.wake_sender = self.wake_receiver = _nobody
+        """For an end without a task. Each gets the time from which a call may succeed, or 0 for now."""
         self.broken = False
         self.ended = False
         """True once the sender has closed. Data in flight still arrives."""
         self.has_sender = self.has_receiver = True
         """False once that end has lost the connection. The other end is not told, and nothing arrives any more."""
+        self._changed = trio.lowlevel.ParkingLot()
         self._chunks: deque[tuple[int, bytes]] = deque()
-        """(time of arrival, bytes), in order."""
+        """(time of arrival, bytes), in order. Empty bytes are a close that travels."""
         self._held_bytes = 0
         self._free_us = 0
         """When the wire has taken everything sent so far."""
+        self._is_refused = False
+        """True once the receiver has closed."""
+        self._reset_us: int | None = None
+        """When the sender learns that the receiver has refused data."""
         wire.pipes[self] = None
+
+    def wake_both(self) -> None:
+        """Let both ends look at the connection again."""
+        self._changed.unpark_all()
+        self.wake_sender(0)
+        self.wake_receiver(0)
 
     def reset(self) -> None:
         """Tell both ends that the connection is broken."""
         self.broken = True
         self._chunks.clear()
         self.wire.pipes.pop(self, None)
-        self.changed.unpark_all()
+        self.wake_both()
 
     def end(self) -> None:
         """End the data of the sender."""
+        if not (self.ended or self.wire.has_prompt_ends):
+            self._put(b"")
         self.ended = True
-        self.changed.unpark_all()
+        self._changed.unpark_all()
 
-    async def send(self, data: bytes | bytearray | memoryview) -> None:
-        await trio.lowlevel.checkpoint()
-        at = 0
-        while at < len(data):
-            # Never put a little into a window that is nearly full. Pieces would become ever smaller.
-            fits_bytes = self.wire.window_bytes - min(len(data) - at, self.wire.window_bytes // 4)
-            while self.has_sender and not self.broken and not self.ended and self._held_bytes > fits_bytes:
-                await self.changed.park()
-            if self.ended:
-                raise trio.ClosedResourceError("this end was closed")
-            if self.broken or not self.has_sender:
-                raise trio.BrokenResourceError("the connection is broken")
-            chunk = bytes(data[at : at + self.wire.window_bytes - self._held_bytes])
-            at += len(chunk)
-            for piece in pieces(chunk, self.wire.bytes_per_s):
-                self._put(piece)
+    def refuse(self) -> None:
+        """End the reading of the receiver."""
+        if self.wire.has_prompt_ends:
+            self.reset()
+            return
+        self._is_refused = True
+        self._changed.unpark_all()
+        if self._held_bytes and self._chunks:
+            self._answer_with_reset(max(self._chunks[0][0], now_us()))
+
+    def _answer_with_reset(self, arrival_us: int) -> None:
+        if self._reset_us is None:
+            self._reset_us = arrival_us + self.wire.delay_us
+            self.wake_sender(self._reset_us)
+
+    @property
+    def unacknowledged_bytes(self) -> int:
+        """The bytes that have not arrived."""
+        if self.wire.stalled or not self.has_receiver:
+            return self._held_bytes
+        at_us = now_us()
+        return sum(len(chunk) for due_us, chunk in self._chunks if due_us > at_us)
+
+    def offer(self, data: bytes | bytearray | memoryview) -> int:
+        """Send the part of the data that fits into the window, and return its size."""
+        if self.ended:
+            raise trio.ClosedResourceError("this end was closed")
+        is_reset = self._reset_us is not None and self._reset_us <= now_us() and not self.wire.stalled
+        if self.broken or is_reset or not self.has_sender:
+            raise trio.BrokenResourceError("the connection is broken")
+        window_bytes = self.own_window_bytes or self.wire.window_bytes
+        # Never put a little into a window that is nearly full. Pieces would become ever smaller.
+        if self._held_bytes > window_bytes - min(len(data), window_bytes // 4):
+            return 0
+        chunk = bytes(data[: window_bytes - self._held_bytes])
+        for piece in pieces(chunk, self.wire.bytes_per_s):
+            self._put(piece)
+        if self.tap is not None:
+            self.tap(chunk)
+        return len(chunk)
 
     def _put(self, chunk: bytes) -> None:
-        now = now_us()
+        sent_us = now = now_us()
         if self.wire.bytes_per_s is not None:
             self._free_us = max(self._free_us, now) + math.ceil(len(chunk) * 1_000_000 / self.wire.bytes_per_s)
-            now = self._free_us
-        earliest_us = self._chunks[-1][0] if self._chunks else 0
-        self._chunks.append((max(now + self.wire.delay_us, earliest_us), chunk))
+            sent_us = self._free_us
+        due_us = max(sent_us + self.wire.delay_us, self._chunks[-1][0] if self._chunks else 0)
+        self._chunks.append((due_us, chunk))
         self._held_bytes += len(chunk)
-        self.changed.unpark_all()
+        if self._is_refused and chunk:
+            self._answer_with_reset(due_us)
+        if self._changed:
+            self._changed.unpark_all()
+        self.wake_receiver(due_us if due_us > now else 0)
 
-    async def receive(self, max_bytes: int) -> bytes:
-        await trio.lowlevel.checkpoint()
-        while True:
-            if self.broken or not self.has_receiver:
-                raise trio.BrokenResourceError("the connection is broken")
-            due_us = self._chunks[0][0] if self._chunks and self.has_sender and not self.wire.stalled else None
-            if due_us is not None and due_us <= now_us():
-                return self._take(max_bytes)
-            if self.ended and self.has_sender and not self._chunks:
-                self.wire.pipes.pop(self, None)
-                return b""
-            with trio.move_on_at(math.inf if due_us is None else due_us / 1e6):
-                await self.changed.park()
+    @property
+    def _due_us(self) -> int | None:
+        """When the next chunk arrives, or None if it does not."""
+        if not self._chunks or not self.has_sender or self.wire.stalled:
+            return None
+        due_us, chunk = self._chunks[0]
+        return due_us if len(chunk) <= self.wire.packet_bytes_max else None
 
-    def _take(self, max_bytes: int) -> bytes:
-        due_us, chunk = self._chunks.popleft()
+    def arrivals_us(self) -> list[int]:
+        """Return the times at which the data in flight arrives."""
+        return [due_us for due_us, _ in self._chunks]
+
+    def check(self) -> None:
+        """Raises BrokenResourceError if the receiver knows that the connection is broken."""
+        if self.broken or not self.has_receiver:
+            raise trio.BrokenResourceError("the connection is broken")
+
+    def take(self, max_bytes: int, at_us: int) -> bytes | None:
+        """Return data that has arrived by that time, empty bytes after the last, or None."""
+        self.check()
+        if self._is_refused:
+            raise trio.ClosedResourceError("this end was closed")
+        if self.ended and self.has_sender and not self._chunks:
+            self.wire.pipes.pop(self, None)
+            return b""
+        if (due_us := self._due_us) is None or due_us > at_us:
+            return None
+        _, chunk = self._chunks.popleft()
         if len(chunk) > max_bytes:
             self._chunks.appendleft((due_us, chunk[max_bytes:]))
             chunk = chunk[:max_bytes]
         self._held_bytes -= len(chunk)
-        self.changed.unpark_all()
+        if self._changed:
+            self._changed.unpark_all()
+        self.wake_sender(0)
         return chunk
+
+    async def send(self, data: bytes | bytearray | memoryview) -> None:
+        await trio.lowlevel.checkpoint()
+        rest = memoryview(data)
+        while rest:
+            if size_bytes := self.offer(rest):
+                rest = rest[size_bytes:]
+            else:
+                await self._wait(None if self.wire.stalled else self._reset_us)
+
+    async def receive(self, max_bytes: int) -> bytes:
+        await trio.lowlevel.checkpoint()
+        while (data := self.take(max_bytes, now_us())) is None:
+            await self._wait(self._due_us)
+        return data
+
+    async def _wait(self, until_us: int | None) -> None:
+        if until_us is None:
+            await self._changed.park()
+            return
+        with trio.move_on_at(until_us / 1e6):
+            await self._changed.park()
 
 
 class VirtualStream(trio.abc.Stream):
     """One end of a connection."""
+
+    other: Self
+    """The other end."""
 
     def __init__(self, out: _Pipe, into: _Pipe) -> None:
         self._out = out
@@ -156,6 +253,14 @@ class VirtualStream(trio.abc.Stream):
         self._closed = False
         self._sending = False
         self._receiving = False
+
+    @classmethod
+    def pair(cls, there: Wire, back: Wire) -> tuple[Self, Self]:
+        """Return both ends of a new connection. The first end sends through `there` and receives through `back`."""
+        out, into = _Pipe(there), _Pipe(back)
+        first, second = cls(out, into), cls(into, out)
+        first.other, second.other = second, first
+        return first, second
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """As `trio.abc.SendStream`. Waits while the window is full."""
@@ -173,6 +278,12 @@ class VirtualStream(trio.abc.Stream):
         self._check_open()
         await trio.lowlevel.checkpoint()
 
+    async def send_eof(self) -> None:
+        """As `trio.abc.HalfCloseableStream`: close only the sending side."""
+        self._check_open()
+        self._out.end()
+        await trio.lowlevel.checkpoint()
+
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         """As `trio.abc.ReceiveStream`."""
         self._check_open()
@@ -187,35 +298,58 @@ class VirtualStream(trio.abc.Stream):
         return data
 
     async def aclose(self) -> None:
-        """As `trio.abc.AsyncResource`. Sent data still arrives. Later data in the other direction breaks the
-        connection."""
+        """As `trio.abc.AsyncResource`."""
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        """Close this end. Sent data still arrives. Unread or later data in the other direction breaks that one."""
         if not self._closed:
             self._closed = True
             self._out.end()
             if self._into.has_receiver:
-                self._into.reset()
-        await trio.lowlevel.checkpoint()
+                self._into.refuse()
+
+    def reset(self) -> None:
+        """Break the connection at both ends, and lose the data in flight."""
+        self._out.reset()
+        self._into.reset()
 
     def lose(self) -> None:
         """Break this end only. The other end keeps the connection, as after a power cut or behind a firewall."""
         self._out.has_sender = self._into.has_receiver = False
         for pipe in self._out, self._into:
-            pipe.changed.unpark_all()
+            pipe.wake_both()
+
+    def tap(self, listener: Callable[[bytes], object]) -> None:
+        """Pass all data to `listener` once this end has sent it. A `reset` from there loses that data."""
+        self._out.tap = listener
+
+    def set_window(self, size_bytes: int | None) -> None:
+        """Let the other end send only this much more than was read here. None stands for the window of the wire."""
+        self._into.own_window_bytes = size_bytes
+
+    @property
+    def unacknowledged_bytes(self) -> int:
+        """The size of the send queue: see `system.unacknowledged_bytes`."""
+        return self._out.unacknowledged_bytes
 
     @property
     def is_lost(self) -> bool:
         """True after `lose`."""
         return not self._out.has_sender
 
+    @property
+    def is_open(self) -> bool:
+        """True until `close` or `lose`."""
+        return not (self._closed or self.is_lost)
+
     def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("this end was closed")
 
 
-def stream_pair(there: Wire, back: Wire) -> tuple[VirtualStream, VirtualStream]:
-    """Return both ends of a new connection. The first end sends through `there` and receives through `back`."""
-    out, into = _Pipe(there), _Pipe(back)
-    return VirtualStream(out, into), VirtualStream(into, out)
+stream_pair: Final = VirtualStream.pair
 
 
 class _Listener(trio.abc.Listener[trio.abc.Stream]):

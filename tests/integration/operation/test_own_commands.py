@@ -13,7 +13,6 @@ from epaxos.config import LeaderConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.observe.health import Health
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.testing.virtual.network import _Pipe
 from tests.conftest import MakeConfig
 from tests.support.cluster import SETTLE_S, Cluster, running, until
 from tests.support.health import statuses, takes_writes
@@ -21,17 +20,12 @@ from tests.support.health import statuses, takes_writes
 pytestmark = pytest.mark.trio
 
 
-def drop_large_packets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a connection from CA carry nothing more after a large packet, as TCP does if the path drops that."""
-    wires, put, stuck = [cluster.network.wire("CA", peer) for peer in ("VA", "IR")], _Pipe._put, set()
-
-    def narrow(pipe: _Pipe, chunk: bytes) -> None:
-        if pipe.wire in wires and len(chunk) > 2_000:
-            stuck.add(pipe)
-        if pipe not in stuck:
-            put(pipe, chunk)
-
-    monkeypatch.setattr(_Pipe, "_put", narrow)
+def limit_packets(cluster: Cluster, size_bytes: int) -> None:
+    """Let a connection from CA carry nothing more after a larger packet, as TCP does if the path drops that."""
+    for peer in "VA", "IR":
+        wire = cluster.network.wire("CA", peer)
+        wire.packet_bytes_max = size_bytes
+        wire.flow()
 
 
 async def keep_writing(cluster: Cluster, name: str, size: int) -> None:
@@ -44,11 +38,11 @@ async def keep_writing(cluster: Cluster, name: str, size: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_a_replica_whose_writes_time_out_is_not_ready_until_they_would_succeed(
-    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, protocol: str
+    autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
     async with running(replace(make_config(3), protocol=protocol, leader=LeaderConfig(preferred="VA"))) as cluster:
         await trio.sleep(SETTLE_S)
-        drop_large_packets(cluster, monkeypatch)
+        limit_packets(cluster, 2_000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_writing, cluster, "VA", 1)
             nursery.start_soon(keep_writing, cluster, "CA", 3_000)
@@ -58,7 +52,7 @@ async def test_a_replica_whose_writes_time_out_is_not_ready_until_they_would_suc
                 assert [each["ready"] for each in statuses(cluster)] == [False, True, True]
             assert "CA" in Health.of(statuses(cluster)).faults
             nursery.cancel_scope.cancel()
-        monkeypatch.undo()
+        limit_packets(cluster, 1 << 30)
         await until(lambda: cluster.replicas["CA"].status()["ready"])
         await trio.sleep(SETTLE_S)
         assert await takes_writes(cluster) == ["CA", "IR", "VA"]

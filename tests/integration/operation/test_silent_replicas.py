@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from epaxos.client import Change, Client, ResponseError
+from epaxos.client.link import Link
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.server.connection import Connection
+from epaxos.net.encrypted import TlsStream
 from epaxos.protocols.registry import BASELINES
-from epaxos.testing.virtual.network import Wire
+from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.fake_replica import request
-from tests.support.gateway import ask
+from tests.support.gateway import ask, receive_rest
 from tests.support.silence import World, world
 
 __all__ = ["world"]  # the fixture
@@ -79,6 +82,30 @@ async def test_a_large_value_on_a_slow_client_link_is_not_a_failure(autojump_clo
     async with world.client(retry_ms=0) as kv:
         assert await kv.set("k", bytes(400_000))
         assert await kv.get("k") == bytes(400_000)
+
+
+@pytest.mark.parametrize("overhead_bytes", [0, 22], ids=["plain", "tls"])
+@pytest.mark.parametrize("is_dead", [False, True])
+async def test_link_progress_follows_what_is_acknowledged(
+    autojump_clock, nursery, monkeypatch, is_dead, overhead_bytes
+):
+    """Further commands for a dead host are no progress. A large value on a slow wire is, at every look."""
+    monkeypatch.setattr("epaxos.client.link._unacknowledged", lambda stream: stream.unacknowledged_bytes)
+    wire = Wire()
+    wire.stalled, wire.bytes_per_s = is_dead, 25_000
+    near, far = stream_pair(wire, Wire())
+    records = TlsStream(near)
+    records.cipher = Mock(has_ended=False, decrypt=bytes, farewell=bytes)
+    records.cipher.encrypt = lambda data: bytes(data) + bytes(overhead_bytes)
+    link, seen = Link("CA", records), []
+    nursery.start_soon(link.run)
+    nursery.start_soon(receive_rest, far)
+    for size_bytes in 1 if is_dead else 1 << 20, *[1] * 30:
+        nursery.start_soon(link.ask, request(b"set", b"k", bytes(size_bytes)))
+        await trio.sleep(0.25)
+        seen.append(link.progress())
+    assert len(set(seen)) == (1 if is_dead else len(seen))
+    nursery.cancel_scope.cancel()
 
 
 async def test_a_large_value_on_slow_peer_links_is_not_a_failure(autojump_clock: MockClock, world: World) -> None:
