@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 from random import Random
-from statistics import mean
+from statistics import mean, median
 
 import pytest
 
@@ -41,3 +41,20 @@ def test_a_lost_segment_arrives_late_and_holds_back_what_follows():
     close = delays_us("loss=2%", 10**4)
     assert all(later >= earlier - 10**4 for earlier, later in pairwise(close))
     assert sum(us > 50_000 for us in close) / 4000 > 5 * 0.02
+
+
+@pytest.mark.parametrize(("gap_us", "round_trips"), [(10_000, 1.25), (36_000, 1.5), (10**6, 2)])
+def test_a_busy_link_repairs_a_loss_sooner_than_a_quiet_one(gap_us, round_trips):
+    jumps_us = [
+        later - earlier for earlier, later in pairwise(delays_us("loss=1%", gap_us)) if later > earlier + 50_000
+    ]
+    assert median(jumps_us) == pytest.approx(round_trips * 72_000, rel=0.02)
+
+
+def test_the_small_messages_of_one_turn_are_lost_together_and_as_seldom_as_one():
+    network = LossyBench(MATRIX).network
+    network.change(0, 1, links_of(MATRIX, "loss=5%")["CA", "VA"])
+    times_us = range(10**6, 4001 * 10**6, 10**6)
+    turns = [{network.arrivals(0, 1, at, "", 100)[0] - at for _ in range(10)} for at in times_us]
+    assert {len(each) for each in turns} == {1}
+    assert sum(max(each) > 50_000 for each in turns) / 4000 == pytest.approx(0.05, rel=0.2)
