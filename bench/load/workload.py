@@ -63,6 +63,8 @@ class CellLoad:
     seeds: int = 1
     burst: int = 1
     """The factor of the rate in the first second of each seed."""
+    connection: str | None = None
+    """`ordered` or `unordered` if all clients of a site share one connection. Only virtual time has that."""
 
     def __post_init__(self) -> None:
         try:
@@ -80,6 +82,7 @@ class CellLoad:
         parts += [f"{100 * self.read_share:g} % reads", *["each write after a read"] * self.read_first]
         parts += [f"values of {self.value_bytes:,} bytes", *[f"{self.keys} keys a command"] * (self.keys > 1)]
         parts += [f"{self.burst} times the rate in the first second of each seed"] * (self.burst > 1)
+        parts += [f"one {self.connection} connection a site"] * bool(self.connection)
         return ", ".join(parts)
 
     @property

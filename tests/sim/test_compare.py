@@ -63,6 +63,7 @@ def test_each_disk_is_a_cell_whose_writes_wait_for_its_syncs_and_stalls() -> Non
     ("words", "why"),
     [
         ("--disks 2", "--disks needs --backend virtual"),
+        ("--connection ordered", "--connection needs --backend virtual"),
         ("--jobs 2 --backend none", "--jobs needs --backend virtual"),
         ("--backend virtual --disks 2+200", "write 2 for"),
         ("--backend virtual --disks 2+200/0", "write 2 for"),
@@ -146,6 +147,17 @@ def test_a_burst_waits_in_the_queue_of_a_narrow_link() -> None:
     )
     assert (calm["kinds"]["writes"]["count"], burst["kinds"]["writes"]["count"]) == (75, 120)
     assert burst["pooled_cdf_us"][-1] > calm["pooled_cdf_us"][-1] + 1_000_000
+
+
+def test_a_shared_connection_delays_replies_and_an_ordered_one_also_commands() -> None:
+    line = "compare --backend virtual --sites CA,VA,IR --leaders none --conflicts 20 --rate 5 --seconds 2 --json"
+    own, unordered, ordered = (
+        json.loads(CliRunner().invoke(bench, f"{line} {more}").stdout)["cells"][0]
+        for more in ("", "--connection unordered", "--connection ordered")
+    )
+    assert {site["answered"] for cell in (own, unordered, ordered) for site in cell["sites"].values()} == {100}
+    assert own["kinds"]["writes"]["mean"] < unordered["kinds"]["writes"]["mean"] < ordered["kinds"]["writes"]["mean"]
+    assert "one ordered connection a site" in ordered["about"]
 
 
 def test_classic_and_scheduled_epaxos_are_named_wherever_they_ran() -> None:

@@ -18,6 +18,7 @@ VALUES = {
     "--backend": "tun",
     "--bucket-ms": "70",
     "--config": "other.toml",
+    "--connection": "ordered",
     "--faults": "kill",
     "--leader": "VA",
     "--leaders": "VA",
@@ -37,6 +38,7 @@ VALUES = {
 """A value other than the default, for the flags that do not take 7."""
 NEEDS = {
     ("compare", "--commit-quorum"): "--protocols paxos",
+    ("compare", "--connection"): "--backend virtual",
     ("compare", "--disks"): "--backend virtual",
     ("compare", "--jobs"): "--backend virtual",
 }
