@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean, median
 from typing import Annotated, Any, Final
 
@@ -17,6 +18,7 @@ from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import Flag, OnMatrix, flags_of, warn_unused
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile, percentile_interval
+from epaxos.bench.report import plain
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import Column, ms, render
@@ -170,4 +172,5 @@ def checkpoint(**chosen: Any) -> CheckpointOptions:
     return CheckpointOptions(**chosen)
 
 
-EXPERIMENT: Final = Experiment("checkpoint", checkpoint, run_checkpoint, as_table)
+_SECTION: Final = partial(plain.section, title="Latency across checkpoints. Virtual time")
+EXPERIMENT: Final = Experiment("checkpoint", checkpoint, run_checkpoint, as_table, section=_SECTION)

@@ -7,8 +7,8 @@ import html
 import io
 import re
 import textwrap
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import compress, cycle, zip_longest
@@ -25,9 +25,14 @@ FORMATS: Final = tuple(_UNDATED)
 _INK: Final = "#1b1f24"
 _COLOURS: Final = ("#009e73", "#d55e00", "#0072b2", "#e69f00", "#cc79a7", "#56b4e9", "#888888")
 """Readers with a colour vision deficiency can tell these apart."""
+_OWNERS: Final = {"epaxos": _COLOURS[0], "raft": _COLOURS[1], "etcd": _COLOURS[2]}
+"""The systems that have the same colour in every chart."""
 _LABELLED_BARS_MAX: Final = 15
 _AXIS_LETTERS: Final = 60
 """The letters that fit side by side under the bars."""
+_LETTERS_AN_INCH: Final = 15
+_HANDLE_LETTERS: Final = 6
+"""The width of a legend's letters, and of the sample of colour before each label."""
 _STYLE: Final = {
     **dict.fromkeys(("text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"), _INK),
     **dict.fromkeys(("axes.spines.top", "axes.spines.right", "legend.frameon", "text.parse_math"), False),
@@ -52,6 +57,8 @@ class Series(NamedTuple):
     """True for each point at which the CPUs were saturated, in a chart that is about that limit."""
     computed: Sequence[float | None] = ()
     """The computed value of each bar, which a line across it shows."""
+    label: str = ""
+    """Its name in the legend, if that differs from `name`, which the CSV has."""
 
     def plan(self) -> Series:
         """Return the computed values as a series."""
@@ -94,6 +101,8 @@ class Chart:
     """True for a horizontal axis with equal factors, and not equal steps."""
     replacement: str = ""
     """A sentence that a page shows instead of the chart, if the picture would show nothing."""
+    ticks: Mapping[str, str] = field(default_factory=dict)
+    """A group of bars -> its name under the axis, if that differs from its name in the CSV."""
 
     @property
     def slug(self) -> str:
@@ -133,16 +142,23 @@ def drawn(chart: Chart, kind: str, *, transparent: bool = False, inches: float =
         doubted = any(any(each.doubts) for each in chart.series)
         notes = ["Runs that were saturated or lost commands are left out"] * doubted
         if any(any(each.hollow) for each in chart.series):
-            notes = ["Hollow: the machine's CPUs are the limit" + ". Runs that failed are left out" * doubted]
+            notes = ["A line ends, with a hollow point, where the machine's CPUs are saturated"]
         axes.set_title("\n".join([textwrap.fill(chart.method, 70), *notes]), fontsize=9)
         axes.set(xlabel=chart.x, ylabel=chart.y, ylim=(0, 1.06 * axes.get_ylim()[1]))
         axes.grid(axis="y", alpha=0.3)
         if axes.get_legend_handles_labels()[0]:
-            columns = 4 if len(chart.series) <= 3 else 3
+            columns = _columns(axes.get_legend_handles_labels()[1], inches)
             figure.legend(loc="outside lower center", ncols=columns, fontsize=9, columnspacing=1, handlelength=1.5)
         file = io.BytesIO()
         figure.savefig(file, format=kind, dpi=200, metadata=_UNDATED[kind], transparent=transparent)
     return file.getvalue()
+
+
+def _columns(labels: Sequence[str], inches: float) -> int:
+    """Return the most columns in which a legend fits the width of its chart."""
+    if sum(len(each) + _HANDLE_LETTERS for each in labels) <= _LETTERS_AN_INCH * inches:
+        return len(labels)
+    return max(1, int(_LETTERS_AN_INCH * inches) // (max(map(len, labels)) + _HANDLE_LETTERS))
 
 
 def inline(chart: Chart, name: str) -> str:
@@ -153,13 +169,29 @@ def inline(chart: Chart, name: str) -> str:
     return f'<figure role="img" aria-label="{html.escape(f"{chart.title}. {chart.method}")}">{text}</figure>'
 
 
+def colours(chart: Chart) -> Iterator[tuple[str, bool]]:
+    """Yield the colour of each series, and whether an earlier series has it too.
+
+    The first series of a system in `_OWNERS` gets its colour. In a chart about such systems, no other series does.
+    """
+    systems = [each.name.partition(",")[0] for each in chart.series]
+    is_about_owners = not _OWNERS.keys().isdisjoint(systems)
+    free = cycle(each for each in _COLOURS if not (is_about_owners and each in _OWNERS.values()))
+    used: set[str] = set()
+    for system in systems:
+        colour = _OWNERS[system] if system in _OWNERS and _OWNERS[system] not in used else next(free)
+        yield colour, colour in used
+        used.add(colour)
+
+
 def _lines(axes: Any, chart: Chart) -> None:
-    for each, colour, marker, dashes in zip(chart.series, cycle(_COLOURS), cycle("os^vDx"), cycle(("-", "--", ":"))):
+    styles = zip(chart.series, colours(chart), cycle("os^vDx"), cycle(("-", "--", ":")), strict=False)
+    for each, (colour, _), marker, dashes in styles:
         if not (rows := each.shown()):
             continue
         xs, ys, below, above = zip(*rows, strict=True)
         shape = marker * (chart.style == "points")
-        axes.plot(xs, ys, dashes, color=colour, marker=shape, markersize=4, label=each.name)
+        axes.plot(xs, ys, dashes, color=colour, marker=shape, markersize=4, label=each.label or each.name)
         for x, y in compress(each.points, each.hollow):
             axes.plot(x, y, color=colour, marker=shape, markersize=6, markerfacecolor="white", zorder=3)
         if any(below + above):
@@ -177,14 +209,14 @@ def _bars(axes: Any, chart: Chart) -> None:
     groups = list(dict.fromkeys(x for each in chart.series for x, _ in each.points))
     width = 0.84 / len(chart.series)
     is_labelled = len(groups) * len(chart.series) <= _LABELLED_BARS_MAX
-    for at, (each, colour) in enumerate(zip(chart.series, cycle(_COLOURS))):
+    for at, (each, (colour, is_repeated)) in enumerate(zip(chart.series, colours(chart), strict=True)):
         if not (rows := each.shown()):
             continue
         names, ys, below, above = zip(*rows, strict=True)
         xs = [groups.index(name) - 0.42 + (at + 0.5) * width for name in names]
         yerr = (below, above) if any(below + above) else None
-        hatch = "//" * (at // len(_COLOURS))
-        bars = axes.bar(xs, ys, 0.92 * width, yerr=yerr, ecolor=_INK, color=colour, hatch=hatch, label=each.name)
+        look = {"color": colour, "hatch": "//" * is_repeated, "label": each.label or each.name}
+        bars = axes.bar(xs, ys, 0.92 * width, yerr=yerr, ecolor=_INK, **look)
         if is_labelled:
             axes.bar_label(bars, [f"{y:,.0f}" for y in ys], fontsize=8, padding=2)
     computed = [
@@ -198,7 +230,7 @@ def _bars(axes: Any, chart: Chart) -> None:
     if chart.marks is not None:
         marks = [(y, groups.index(x) - 0.46, groups.index(x) + 0.46) for x, y, _, _ in chart.marks.rows()]
         axes.hlines(*zip(*marks, strict=True), color=_INK, linewidth=1, linestyle=":", label=chart.marks.name)
-    _name_groups(axes, list(map(str, groups)))
+    _name_groups(axes, [chart.ticks.get(name, name) for name in map(str, groups)])
 
 
 def _name_groups(axes: Any, names: list[str]) -> None:

@@ -6,6 +6,7 @@ import html
 import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from operator import itemgetter
 from typing import Any, Final
@@ -23,12 +24,16 @@ from epaxos.bench.report.findings import (
 )
 from epaxos.bench.report.page import bullets, folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
+from epaxos.protocols.registry import title_of
 from epaxos.terminal.tables import ms
 
 _DETAILED_MAX: Final = 3
 """With more loads than this, only the first has charts of its own."""
 _LOGARITHMIC_FROM: Final = 30
 """The ratio of the highest offered load to the lowest, from which on their axis is logarithmic."""
+_FIVE: Final = {"CA": "California", "VA": "Virginia", "IR": "Ireland", "EU": "Ireland", "OR": "Oregon", "JP": "Japan"}
+_REGIONS: Final = dict.fromkeys(("gryff5", "epaxos5", "sosp13"), _FIVE)
+"""A matrix -> the names of its sites. Other matrices use the same letters for other places."""
 
 
 def section(result: Result) -> Iterator[str | Chart]:
@@ -48,7 +53,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield paragraph(found.legend, "dim")
     yield from curves(found)
     yield from (by_site(found, load, kind) for load in others for kind in found.loads[load][0]["kinds"])
-    yield from (_distribution(found, load) for load in (first, *others))
+    yield from (distribution(found, load) for load in (first, *others))
     yield folded("The median at each site", table(*found.sites()))
     yield folded("Bounds, tails and costs", table(*found.costs()) + paragraph(found.about_costs(), "dim"))
     rows = [[site, *map(ms, row)] for site, row in zip(result["sites"], result["rtt_us"], strict=True)]
@@ -72,7 +77,7 @@ def _wins_of_raft(found: Findings) -> Iterator[str]:
     if losses.rows:
         yield table(*losses)
     if undecided.rows:
-        yield paragraph("Raft may be faster in these figures. They are undecided, since their intervals overlap.")
+        yield paragraph("Raft may be faster in these figures. Their intervals overlap, so that is not significant.")
         yield table(*undecided)
     if not (losses.rows or undecided.rows):
         yield paragraph("Raft is faster in no figure that can be compared.")
@@ -81,12 +86,39 @@ def _wins_of_raft(found: Findings) -> Iterator[str]:
 def _subject(found: Findings) -> str:
     """Return a heading that tells this comparison from others on the same page."""
     workloads = list(dict.fromkeys(cell["keys"] for cell in found.cells))
-    varied = {"offered load": found.rates, "disk": found.disks, "links": found.networks, "workload": workloads}
+    varied = {"disk": found.disks, "links": found.networks, "workload": workloads}
+    if len(found.rates) > 1:  # a page often has several such sections, so their headings begin differently
+        return f"From {found.rates[0]:,.0f} to {found.rates[-1]:,.0f} commands/s, {workloads[0]}{_mode(found)}"
     by = next((name for name, values in varied.items() if len(values) > 1), None)
     if by == "workload":
         by = "conflict rate" if all(cell["zipf"] is None for cell in found.cells) else by
-    leased = ", with local reads" if found.result["load"].get("local_reads") else ""
-    return (f"Latency by {by}" if by else f"Latency with {workloads[0]}") + leased
+    return (f"Latency by {by}" if by else f"Latency with {workloads[0]}") + _mode(found)
+
+
+def _mode(found: Findings) -> str:
+    """Return the settings without which the figures would mislead, each after a comma."""
+    load = found.result["load"]
+    shared = f", on one {load.get('connection')} connection" * ("connection" in load)
+    return ", with local reads" * bool(load.get("local_reads")) + shared
+
+
+def _regions(found: Findings) -> dict[str, str]:
+    """Return the names of the sites, if they are known."""
+    return _REGIONS.get(found.result["matrix"].partition(" ")[0], {})
+
+
+def _method(found: Findings, *fixed: str) -> str:
+    """Return the line under the title of a chart, which must explain a copy of that chart too."""
+    names = [_regions(found).get(site) for site in found.result["sites"]]
+    where = f"links between {', '.join(map(str, names))}" if all(names) else ""
+    return "; ".join(filter(None, (real_or_virtual(found.result, where) + _mode(found), *fixed)))
+
+
+def _label(found: Findings, cell: Result) -> str:
+    """Return the system of a cell, as a legend names it."""
+    system = "classic EPaxos" if cell["is_scheduled"] is False else title_of(cell["protocol"])
+    leader = cell["leader"]
+    return system if leader is None else f"{system}, leader in {_regions(found).get(leader, leader)}"
 
 
 def by_site(found: Findings, load: str, kind: str = "writes") -> Chart:
@@ -99,25 +131,30 @@ def by_site(found: Findings, load: str, kind: str = "writes") -> Chart:
             [(names.get(site, site), in_ms(us)) for site, us in cell["kinds"][kind]["sites"].items()],
             doubts=[bool(doubts(cell))] * len(cell["sites"]),
             computed=[in_ms(cell["kinds"][kind]["computed_medians"].get(site)) for site in names],
+            label=_label(found, cell),
         )
         for cell in cells
     ]
     marks = Series("optimum", [(site, in_ms(found.optimum()[site])) for site in cells[0]["sites"]])
     axis = "site of the client" + ", and its share of the load" * bool(names)
     title = f"Median latency of {kind}, {load}"
-    chart = Chart(title, real_or_virtual(found.result), axis, "ms", bars, style="bars", marks=None if names else marks)
+    ticks = {names.get(site, site): names.get(site, site).replace(site, name) for site, name in _regions(found).items()}
+    chart = Chart(title, _method(found), axis, "ms", bars, style="bars", marks=None if names else marks, ticks=ticks)
     if all(median_ms < 1 for each in bars for _, median_ms, *_ in each.shown()):
         return replace(chart, replacement=f"{title}: below 1 ms at every site.")
     return chart
 
 
-def _distribution(found: Findings, load: str) -> Chart:
+def distribution(found: Findings, load: str) -> Chart:
+    """Return the share of all commands that are answered within each time."""
     lines = []
     for cell in found.loads[load]:
         steps = cell["pooled_cdf_us"]
         points = [(us / 1000, at / (len(steps) - 1)) for at, us in enumerate(steps)]
-        lines.append(Series(cell["shown"], points, doubts=[bool(doubts(cell))] * len(points)))
-    return Chart(f"All latencies, {load}", real_or_virtual(found.result), "ms", "share of commands", lines, "curves")
+        lines.append(
+            Series(cell["shown"], points, doubts=[bool(doubts(cell))] * len(points), label=_label(found, cell))
+        )
+    return Chart(f"All latencies, {load}", _method(found), "ms", "share of commands", lines, "curves")
 
 
 def curves(found: Findings) -> Iterator[Chart]:
@@ -126,9 +163,8 @@ def curves(found: Findings) -> Iterator[Chart]:
     def having(**fixed: object) -> list[Result]:
         return [cell for cell in found.cells if all(cell[name] == value for name, value in fixed.items())]
 
-    def method(*fixed: str) -> str:
-        return ", ".join(filter(None, (real_or_virtual(found.result), *fixed)))
-
+    method = partial(_method, found)
+    along = partial(_along, found)
     workloads = dict.fromkeys(cell["keys"] for cell in found.cells)
     settings = {cell["setting"]: cell["setting"] if len(found.networks) > 1 else cell["disk"] for cell in found.cells}
     for rate, setting in product(found.rates, settings):
@@ -136,32 +172,50 @@ def curves(found: Findings) -> Iterator[Chart]:
         plain = sorted((cell for cell in cells if cell["zipf"] is None), key=itemgetter("conflict"))
         skewed = sorted((cell for cell in cells if cell["zipf"] is not None), key=itemgetter("keys"))
         frame = Chart("conflict rate", at, "% of the commands on one key", "ms", ())
-        yield from _along(frame, plain, lambda cell: 100 * cell["conflict"])
-        yield from _along(Chart("workload", at, "workload", "ms", (), "bars"), skewed, itemgetter("keys"))
+        yield from along(frame, plain, lambda cell: 100 * cell["conflict"])
+        yield from along(Chart("workload", at, "workload", "ms", (), "bars"), skewed, itemgetter("keys"))
     for keys, setting in product(workloads, settings):
         frame = Chart("offered load", method(keys, settings[setting]), "commands/s at all sites", "ms", ())
         frame = replace(frame, is_logarithmic=found.rates[-1] >= _LOGARITHMIC_FROM * found.rates[0])
-        yield from _along(frame, having(keys=keys, setting=setting), itemgetter("offered_per_s"), hidden=flaws)
+        cells = _until_saturated(having(keys=keys, setting=setting))
+        yield from along(frame, cells, itemgetter("offered_per_s"), hidden=flaws)
     for keys, rate in product(workloads, found.rates):
         varied = "links" if len(found.networks) > 1 else "disk"
         frame = Chart(varied, method(keys, f"{rate:,.0f}/s"), varied, "ms", (), "bars")
         cells = having(keys=keys, offered_per_s=rate)
-        yield from _along(frame, cells, lambda cell: textwrap.fill(settings[cell["setting"]], 14))
+        yield from along(frame, cells, lambda cell: textwrap.fill(settings[cell["setting"]], 14))
+
+
+def _until_saturated(cells: list[Result]) -> list[Result]:
+    """Return the cells of each system up to its lowest rate that saturated the machine. Later ones show only noise."""
+    ended: set[str] = set()
+    kept = []
+    for cell in sorted(cells, key=itemgetter("offered_per_s")):
+        if cell["shown"] not in ended:
+            kept.append(cell)
+        if saturation(cell):
+            ended.add(cell["shown"])
+    return kept
 
 
 def _along(
-    frame: Chart, cells: list[Result], x: Callable[[Result], Any], hidden: Callable[[Result], list[str]] = doubts
+    found: Findings,
+    frame: Chart,
+    cells: list[Result],
+    x: Callable[[Result], Any],
+    hidden: Callable[[Result], list[str]] = doubts,
 ) -> Iterator[Chart]:
     for kind, name in product(("writes", "reads"), FIGURES):
         having = [cell for cell in cells if kind in cell["kinds"]]
         series = []
-        for label in dict.fromkeys(cell["shown"] for cell in having):
-            own = [cell for cell in having if cell["shown"] == label]
+        for shown in dict.fromkeys(cell["shown"] for cell in having):
+            own = [cell for cell in having if cell["shown"] == shown]
             points = [(x(cell), in_ms(cell["kinds"][kind][name])) for cell in own]
             ends_us = [ends(cell["kinds"][kind], name) for cell in own]
             intervals = [None if us is None else (us[0] / 1000, us[1] / 1000) for us in ends_us]
             hollow = [bool(saturation(cell)) and not hidden(cell) for cell in own]
-            series.append(Series(label, points, intervals, [bool(hidden(cell)) for cell in own], hollow))
+            left_out = [bool(hidden(cell)) for cell in own]
+            series.append(Series(shown, points, intervals, left_out, hollow, label=_label(found, own[0])))
         if len({point[0] for each in series for point in each.shown()}) > 1:
             yield replace(frame, title=f"{name} of {kind} by {frame.title}", series=series)
 

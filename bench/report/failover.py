@@ -34,6 +34,10 @@ def label(timeline: Result) -> str:
     return tuned(protocol) if timeline.get("is_tuned") else protocol
 
 
+def _legend(timeline: Result) -> str:
+    return title_of(timeline["protocol"]) + ", tuned" * bool(timeline.get("is_tuned"))
+
+
 def _by_system(result: Result) -> dict[str, list[Result]]:
     """Return the timelines of each system, one for each seed."""
     systems: dict[str, list[Result]] = {}
@@ -102,7 +106,10 @@ def section(result: Result) -> Iterator[str | Chart]:
         ("shared", 2, "ms", "The longest wait, shared key"),
     )
     for kind, column, unit, caption in charts:
-        lines = [Series(label(each), _points(each["series"]["all"][kind], column, bucket_us)) for each in timelines]
+        lines = [
+            Series(label(each), _points(each["series"]["all"][kind], column, bucket_us), label=_legend(each))
+            for each in timelines
+        ]
         yield Chart(caption, real_or_virtual(result), "s", unit, lines, style="curves", bands=bands)
     yield folded("Every surviving site", _gaps_table(timelines))
 
