@@ -6,7 +6,7 @@ import itertools
 import json
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -65,7 +65,7 @@ async def regions(
     sites: int = 3,
     rtt_ms: int = 80,
     preferred: str = "",
-    machine: type[Counts] = Counts,
+    machine: Callable[[], Counts] = Counts,
     within_s: float = 600,
     **limits: int,
 ) -> AsyncIterator[tuple[VirtualCluster[Counts], list[str]]]:

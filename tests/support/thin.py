@@ -1,23 +1,29 @@
 """A lasting load that exceeds the links of a minority, and a second event during it. Whole replicas, in virtual time.
 
-Limits have their defaults. The sites of the minority are *thin*, and the others *healthy*. Every site also writes a
-few bytes once a second, and `Figures` has the longest of those writes at a healthy site.
+The sites of the minority are *thin*, and the others *healthy*. Every site also writes a few bytes once a second, and
+`Figures` has the longest of those writes at a healthy site. In a scene with a *transfer*, a replica with wide links
+begins to copy a state or a log, and the thin sites are its nearest peers.
+
+Limits have their defaults, except that no log is retained for a voter that "fetches".
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import random
 import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
 
 import epaxos
 from epaxos.testing.virtual.cluster import VirtualCluster
+from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.bursts import MBIT, Counts, regions, succeeds
 
 WIDE_MBIT: Final = 100
@@ -27,6 +33,10 @@ EVENTS: Final = (
 )
 FAULTS: Final = ("crash", "freeze", "flap", "one way", "bridge")
 """The events after which their victim does not count as healthy."""
+TRANSFERS: Final = ("pulls", "fetches", "new disk", "read replica")
+"""A voter that has missed an epoch "pulls" or "fetches" it, a voter gets a new disk, or a read replica starts."""
+THIN_TRANSFER_S: Final = 15
+"""The time that a transfer would take through a thin link."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +74,7 @@ class Scene:
     """The index of the site that the event strikes."""
     at_s: int = 40
     for_s: int = 8
+    transfer: str = "none"
 
     def __str__(self) -> str:
         return ",".join(f"{key}={value}" for key, value in vars(self).items() if value != getattr(Scene, key))
@@ -97,6 +108,7 @@ def draw(seed: int) -> Scene:
         barrier_s=rng.choice([3, 10, 10]),
         is_near=rng.random() < 0.25,
         writers=rng.choice([0, 1, 7, 7, 7]),
+        transfer="none" if seed % 2 else TRANSFERS[seed // 2 % len(TRANSFERS)],
     )
 
 
@@ -111,10 +123,21 @@ class Figures(NamedTuple):
     """The most seconds for which one of them was not ready."""
     catch_up_s: int
     """The time from the end of the load until every site had all writes, and served again."""
+    transfer_s: float
+    """The time until the replica of a transfer had caught up, and served."""
+    lag_s: float
+    """The age of the oldest write of a healthy site that the read replica of a transfer lacked when the load ended."""
 
 
 class Tally(Counts):
-    """As `Counts`, with reads that change nothing."""
+    """As `Counts`, with reads that change nothing, and with a snapshot that is longer by `filler_bytes`."""
+
+    def __init__(self, filler_bytes: int = 0) -> None:
+        super().__init__()
+        self._filler_bytes = filler_bytes
+
+    def save(self) -> list[bytes]:
+        return [*super().save(), b" " * self._filler_bytes]
 
     def apply(self, command: bytes) -> bytes:
         return super().apply(command) if command else b""
@@ -129,8 +152,14 @@ class _Play:
         self.thin = names[: scene.thin]
         self.victim = names[scene.victim]
         struck = [self.victim] if scene.event in FAULTS else []
-        self.healthy = [name for name in names if name not in (*self.thin, *struck)]
-        self.acknowledged: set[str] = set()
+        self.copier = {"none": "", "read replica": "R"}.get(scene.transfer, names[-2])
+        """The replica that makes the transfer."""
+        self.places = [*names, *["R"] * (self.copier == "R")]
+        self.healthy = [name for name in names if name not in (*self.thin, *struck, self.copier)]
+        self.acknowledged: dict[str, float] = {}
+        """For each write that has a result, the time of that result."""
+        self.transfer_s = math.inf if self.copier else 0.0
+        self.has_copied = trio.Event()
         self.waits: list[tuple[float, float]] = []
         """For each timed call that has ended, its length and its beginning."""
         self.since_s: dict[str, float] = {}
@@ -143,8 +172,9 @@ class _Play:
         for pair in itertools.combinations(places, 2):
             delay_us = random.Random(f"{self.scene.seed} {pair}").randrange(10_000, 110_000)
             is_thin = bool(set(pair) & set(self.thin))
+            is_near = is_thin and (self.scene.is_near or self.copier in pair)
             for wire in self.cluster.network.wires(*pair):
-                wire.delay_us = delay_us // 10 if is_thin and self.scene.is_near else delay_us
+                wire.delay_us = delay_us // 10 if is_near else delay_us
                 wire.bytes_per_s = int((self.scene.mbit if is_thin else WIDE_MBIT) * MBIT)
                 wire.window_bytes = self.scene.buffer_kb << 10 if is_thin else 1 << 22
 
@@ -157,7 +187,7 @@ class _Play:
         text = f"{name}{next(self._numbers)}"
         keys = {} if key is None else {"writes": [key or text.encode()]}
         if has_result := await succeeds(replica.propose(text.encode().ljust(size_bytes), **keys)):
-            self.acknowledged.add(text)
+            self.acknowledged[text] = trio.current_time()
         return has_result
 
     async def read(self, name: str, key: bytes) -> bool:
@@ -198,15 +228,63 @@ class _Play:
                 await succeeds(self.operator.snapshot(fresh=True))
 
     async def watch(self) -> None:
-        """Count the seconds in which healthy sites are not ready. Reopen a replica that has fetched a snapshot."""
+        """Count the seconds in which healthy sites are not ready."""
         while True:
             await trio.sleep(1)
-            for name in self.thin:
-                if isinstance(self.cluster.failures.get(name), epaxos.StateFetched):
-                    del self.cluster.failures[name]
-                    self.cluster.launch(name)
             for name in self.healthy:
                 self.not_ready_s[name] += not self.cluster.replicas[name].status()["ready"]
+
+    async def reopen(self) -> None:
+        """Open a replica again when it has fetched a snapshot, as its program does."""
+        while True:
+            await trio.sleep(0.2)
+            for name, failure in list(self.cluster.failures.items()):
+                if isinstance(failure, epaxos.StateFetched):
+                    del self.cluster.failures[name]
+                    self.cluster.launch(name, read_replica=name == "R")
+
+    # -- the transfer
+
+    async def prepare(self) -> None:
+        """Give the copier much to copy, while all links are still wide."""
+        transfer = self.scene.transfer
+        if transfer == "read replica":
+            self.cluster.add("R")
+        else:
+            await self.cluster.stop(self.copier)
+        for _ in range(THIN_TRANSFER_S * (transfer == "pulls")):
+            await self.write(self.names[-1], b"", int(self.scene.mbit * MBIT))
+        if transfer in ("pulls", "fetches"):
+            await self.operator.local_reads(["missed keys"], at=[self.names[-1]])
+        for _ in range({"pulls": 0, "fetches": 3}.get(transfer, 1)):
+            await self.write(self.names[-1], b"")
+            await self.operator.snapshot(fresh=True)
+            await trio.sleep(3)
+
+    async def copy(self) -> None:
+        """Start the copier, and time it until it has all earlier writes. A voter must also complete a write."""
+        transfer = self.scene.transfer
+        began_s = trio.current_time()
+        due = set(self.acknowledged)
+        if transfer == "new disk":
+            self.cluster.disks[self.copier] = VirtualDisk()
+        self.cluster.launch(self.copier, join=transfer == "new disk", read_replica=transfer == "read replica")
+        await trio.sleep(0.1)
+        while not due <= self.cluster.machines[self.copier].counts.keys():  # noqa: ASYNC110
+            await trio.sleep(0.1)
+        if transfer == "new disk":
+            await self.operator.replace_member(self.copier)
+        while transfer != "read replica" and not await self.write(self.copier, b""):  # noqa: ASYNC110
+            await trio.sleep(0.1)
+        self.transfer_s = trio.current_time() - began_s
+        self.has_copied.set()
+
+    def lag_s(self) -> float:
+        if self.copier != "R":
+            return 0
+        counts = self.cluster.machines["R"].counts
+        lacking_s = [at_s for text, at_s in self.acknowledged.items() if text[0] in self.healthy and text not in counts]
+        return trio.current_time() - min(lacking_s, default=trio.current_time())
 
     # -- the second event
 
@@ -242,7 +320,7 @@ class _Play:
             for peer in peers if scene.event == "flap" else ():
                 network.reset(self.victim, peer)
             await trio.sleep(1)
-        self.shape(self.names)
+        self.shape(self.places)
         for peer in peers if scene.event == "crash" else ():
             network.reset(self.victim, peer)
         network.heal()
@@ -253,7 +331,7 @@ class _Play:
         event = self.scene.event
         if event in ("voter", "read replica"):
             self.cluster.add("N")
-            self.shape([*self.names, "N"])
+            self.shape([*self.places, "N"])
             self.cluster.launch("N", **{"join" if event == "voter" else "read_replica": True})
         if event == "voter":
             await self.operator.add_members("N")
@@ -293,19 +371,31 @@ class _Play:
 
 async def play(scene: Scene) -> Figures:
     """Play a scene. Asserts that the thin sites catch up, and that each acknowledged write is applied once."""
-    async with regions("epaxos", scene.sites, machine=Tally, within_s=3_000) as (cluster, names):
+    has_state = scene.transfer not in ("none", "pulls")
+    machine = partial(Tally, int(THIN_TRANSFER_S * scene.mbit * MBIT) * has_state)
+    limits = {"log_bytes": 0, "away_bytes": 0} if scene.transfer == "fetches" else {}
+    async with regions("epaxos", scene.sites, machine=machine, within_s=3_000, **limits) as (cluster, names):
         async with trio.open_nursery() as nursery:
             run = _Play(scene, cluster, names, nursery)
-            run.shape(names)
+            if run.copier:
+                await run.prepare()
+            run.shape(run.places)
             await trio.sleep(5)
-            if scene.event == "leases":
-                await run.operator.local_reads([""])
+            nursery.start_soon(run.reopen)
+            if run.copier:
+                nursery.start_soon(run.copy)
             for name in names:
                 nursery.start_soon(run.use, name)
             nursery.start_soon(run.watch)
+            # Until a new disk votes, the others may be no healthy majority. Leases are granted only to running voters.
+            if run.copier and (scene.transfer == "new disk" or scene.event == "leases"):
+                await run.has_copied.wait()
+            if scene.event == "leases":
+                await run.operator.local_reads([""])
             nursery.start_soon(run.disturb)
             began_s = trio.current_time()
             await run.load()
+            lag_s = run.lag_s()
             # After a change of epoch, a thin site pulls the load of all sites through one link.
             with trio.move_on_after(scene.sites * scene.excess * scene.load_s) as scope:
                 await run.catch_up()
@@ -321,4 +411,6 @@ async def play(scene: Scene) -> Figures:
         at_s=round(since_s - began_s),
         not_ready_s=max(run.not_ready_s.values()),
         catch_up_s=round(now_s - began_s - scene.load_s),
+        transfer_s=round(run.transfer_s, 1),
+        lag_s=round(lag_s, 1),
     )

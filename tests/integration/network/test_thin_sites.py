@@ -9,7 +9,7 @@ import trio
 
 from tests.support.bursts import MBIT, Counts, regions, succeeds
 from tests.support.cluster import until
-from tests.support.thin import Scene, draw, play
+from tests.support.thin import THIN_TRANSFER_S, TRANSFERS, Scene, draw, play
 
 pytestmark = pytest.mark.trio
 
@@ -28,6 +28,28 @@ async def test_near_site_that_overloads_its_own_links_delays_no_other_keys(autoj
 async def test_site_that_overloads_its_own_links_delays_no_majority_that_only_reads(autojump_clock):
     scene = Scene(loaded="thin", writers=0, mbit=0.5, excess=1.2, kb=225, buffer_kb=4_096, barrier_s=3, load_s=50)
     assert (await play(scene)).wait_s <= 2
+
+
+@pytest.mark.parametrize(
+    "transfer", [TRANSFERS[0], *(pytest.param(each, marks=pytest.mark.slow) for each in TRANSFERS[1:])]
+)
+async def test_transfer_leaves_a_thin_source(autojump_clock, transfer):
+    figures = await play(Scene(mbit=2, kb=300, excess=2, load_s=10, transfer=transfer))
+    assert figures.transfer_s <= 8 and figures.wait_s <= 3 and figures.lag_s <= 2
+
+
+@pytest.mark.slow
+async def test_read_replica_leaves_a_voter_that_receives_the_log_slowly(autojump_clock):
+    async with regions("epaxos") as (cluster, (thin, *healthy)):
+        cluster.add("R")
+        for name in healthy:
+            cluster.network.wire(name, thin).bytes_per_s = MBIT
+            cluster.network.delay(name, "R", us=40_000)
+        cluster.launch("R", read_replica=True)
+        for at in range(40):
+            await cluster.replicas[healthy[0]].propose(str(at).encode().ljust(150_000), writes=[b"k"])
+            await trio.sleep(0.3)
+        assert "30" not in cluster.machines[thin].counts and "37" in cluster.machines["R"].counts
 
 
 class Heavy(Counts):
@@ -78,4 +100,5 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
 async def test_majority_stays_prompt_and_ready_in_a_drawn_scene(autojump_clock, seed):
     figures = await play(scene := draw(seed))
     print(f"{scene}: {figures}")
-    assert figures.wait_s <= 5 and not figures.not_ready_s
+    assert figures.wait_s <= 6 and not figures.not_ready_s
+    assert figures.transfer_s < THIN_TRANSFER_S and figures.lag_s <= 6

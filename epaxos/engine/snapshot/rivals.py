@@ -1,0 +1,71 @@
+"""Tries other peers during the fetch of a snapshot, and finds one that would be done much sooner than the source.
+
+All parts of a snapshot come from one source, so a change of source wastes what has arrived. A *rival* therefore gets
+its trial (`epochs/sources.py`) while the transfer goes on: it sends parts of its own snapshot, which are only counted.
+If the rival is no faster, or never makes an offer, nothing is lost. If it wins, its transfer starts over, and is
+stored. No peer wins twice in one fetch, so the fetch ends.
+
+`SnapshotTransfer` passes in the offers and the parts, and sends the requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.sources import Sources
+from epaxos.engine.snapshot.fetch import Requests, Transfer
+from epaxos.ids import PeerId
+from epaxos.messages import Part
+
+
+class Rivals:
+    """The sources of one fetch, and the rival that is on trial."""
+
+    def __init__(self, peers: Peers, trial_us: int) -> None:
+        self.sources = Sources(peers, trial_us)
+        self._used: set[PeerId] = set()
+        """The peers that have been the source."""
+        self._rival: tuple[PeerId, Transfer] | None = None
+
+    def begin(self, source: PeerId, now_us: int) -> None:
+        """Record that a transfer from `source` begins."""
+        self._used.add(source)
+        self._rival = None
+        self.sources.begin(source, now_us)
+
+    def is_due(self, source: PeerId, now_us: int) -> bool:
+        """Judge the trials that are over. Return True if it is the turn of another rival."""
+        is_judged = self.sources.judge(source, now_us)
+        if self._rival is None:
+            return is_judged
+        if self.sources.judge(self._rival[0], now_us):
+            self._rival = None
+        return self._rival is None
+
+    def among(self, peers: Iterable[PeerId], source: PeerId, transfer: Transfer, now_us: int) -> PeerId | None:
+        """Return the peer that should get a trial now, if any."""
+        if self._rival is not None or self.sources.ends_soon(source, transfer.missing_bytes):
+            return None
+        return self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
+
+    def try_out(self, rival: PeerId, offered: Transfer, now_us: int) -> Requests:
+        """Begin the trial of a rival, and return the first requests to it."""
+        self._rival = rival, offered
+        self.sources.begin(rival, now_us)
+        return [(rival, each) for each in offered.requests(now_us)]
+
+    def on_part(self, peer: PeerId, message: Part, now_us: int) -> Transfer | None:
+        """Count a part if it belongs to the rival's trial, and then return the rival's transfer."""
+        if self._rival is None or self._rival[0] != peer or not self._rival[1].on_part(message, now_us):
+            return None
+        self.sources.received(peer, len(message.data))
+        return self._rival[1]
+
+    def has_won(self, rival: PeerId, source: PeerId, transfer: Transfer, now_us: int) -> bool:
+        """True if the rival would send its whole snapshot much sooner than the source sends the rest of `transfer`."""
+        return self.sources.has_won(rival, source, now_us, _share(transfer))
+
+
+def _share(transfer: Transfer) -> float:
+    return transfer.missing_bytes / max(1, transfer.manifest.size_bytes)
