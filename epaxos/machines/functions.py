@@ -1,46 +1,81 @@
 """The functions of `Replica.read`, while their reads are under way.
 
 A function cannot travel in a batch. So its read is a query with a token, which the machine does not see. When that
-query executes, `OpaqueMachine` calls the function in its place. Other replicas and replays skip the query, as they skip
+query executes, `HostedMachine` calls the function in its place. Other replicas and replays skip the query, as they skip
 every query whose client is elsewhere. So a token need only be unique among the reads of one running replica.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+import decimal
+from collections.abc import Callable, Iterable
+from contextvars import copy_context
+from functools import partial
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, Final, Generic, TypeVar
 
 from epaxos.machines.interface import LostTransaction, StateMachine
 
 T = TypeVar("T")
 
-_MUST_RETURN: Final = (
+MUST_RETURN: Final = (
     "the function of a read must return its result at once. A coroutine or a generator would run later, among other "
     "commands"
 )
 _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 
 
+def name_of(function: Callable[..., object]) -> str:
+    """Return a function's name and, for a lambda, its line. The arguments of a `partial` may be private data."""
+    while isinstance(function, partial):
+        function = function.func
+    name: str = getattr(function, "__qualname__", type(function).__qualname__)
+    if isinstance(function, FunctionType) and name.endswith("<lambda>"):
+        return f"<lambda> at {function.__code__.co_filename}:{function.__code__.co_firstlineno}"
+    return name
+
+
 class FunctionRead(Generic[T]):
     """One call of `Replica.read` with a function, and the function's outcome."""
 
-    __slots__ = ("_error", "_function", "_value", "has_run")
+    __slots__ = ("_callers", "_error", "_function", "_value", "has_run", "keys")
 
-    def __init__(self, function: Callable[[Any], T]) -> None:
+    def __init__(self, function: Callable[[Any], T], keys: Iterable[bytes]) -> None:
+        """Call this in the caller's thread: it takes the caller's context variables, and runs a generator of keys."""
         self._function = function
+        self._callers = copy_context()
+        self.keys = keys if isinstance(keys, (list, tuple, bytes, str)) else tuple(keys)
         self.has_run = False
         self._error: BaseException | None = None
 
+    def __str__(self) -> str:
+        return f"the read {name_of(self._function)}"
+
     def run(self, machine: StateMachine, guarded: Callable[[Callable[[], T]], T] | None) -> None:
         """Call the function, through the guard of the machine's database if it has one. Raises LostTransaction."""
+        inside = copy_context().run
         try:
-            self._value = self._function(machine) if guarded is None else guarded(lambda: self._function(machine))
+            if guarded is None:
+                self._value = inside(self._call, machine)
+            else:
+                self._value = guarded(lambda: inside(self._call, machine))
         except LostTransaction:
             raise
         except BaseException as error:  # noqa: BLE001  # the caller gets even SystemExit, and the replica goes on
             self._error = error
         self.has_run = True
+
+    def _call(self, machine: StateMachine) -> T:
+        """Lay the caller's variables over a copy of the replica's, and call the function.
+
+        Both copies are shallow, and `decimal` changes its settings in place. So the function gets its own copy of the
+        machine's settings. It computes as `apply` does, and a precision that it sets reaches nobody else.
+        """
+        numbers = decimal.getcontext().copy()
+        for variable, value in self._callers.items():
+            variable.set(value)
+        decimal.setcontext(numbers)
+        return self._function(machine)
 
     def result(self) -> T:
         """Return the function's value, or raise its exception."""
@@ -52,5 +87,5 @@ class FunctionRead(Generic[T]):
         if type(self._value) in _LAZY:
             if isinstance(self._value, CoroutineType):
                 self._value.close()  # or Python warns that it was never awaited
-            raise TypeError(_MUST_RETURN)
+            raise TypeError(MUST_RETURN)
         return self._value

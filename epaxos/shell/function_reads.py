@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import trio
 
@@ -50,29 +50,25 @@ class FunctionReads:
         if driver.hosted is not None:
             driver.hosted.functions = self._waiting
 
-    def make(
-        self, function: Callable[[Any], T], reads: Iterable[bytes], stale: bool, retry_s: float | None
-    ) -> Awaitable[FunctionRead[T]]:
+    def make(self, read: FunctionRead[T], stale: bool, retry_s: float | None) -> Awaitable[FunctionRead[T]]:
         """Wait until the function has run. An exception from it is stored in the result, and causes no retry."""
         if self._obstacle:
             driver = self._dispatcher.attached
             if driver is not None and driver.missing_machine:
                 raise Rejected("closed", driver.missing_machine)
             raise TypeError(self._obstacle)
-        read = FunctionRead(function)
         if retry_s is None:
-            return self._attempt(read, reads, stale)
+            return self._attempt(read, stale)
         check_seconds("retry_s", retry_s)
-        keys = reads if isinstance(reads, bytes | str) else tuple(reads)  # a generator would serve one attempt
-        return self._retries.read(partial(self._attempt, read, keys, stale), retry_s)
+        return self._retries.read(partial(self._attempt, read, stale), retry_s)
 
-    async def _attempt(self, read: FunctionRead[T], reads: Iterable[bytes], stale: bool) -> FunctionRead[T]:
+    async def _attempt(self, read: FunctionRead[T], stale: bool) -> FunctionRead[T]:
         """Submit the query once.
 
         The query holds a token that stands for the function. Each attempt has a new token, so a query that executes
         after its attempt has ended calls no function.
         """
-        entries = function_query(self._dispatcher.new_connection_id(), reads)
+        entries = function_query(self._dispatcher.new_connection_id(), read.keys)
         query = entries[0].payload
         if not (self._is_version_reached or stale):
             await self._await_version()

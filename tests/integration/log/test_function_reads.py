@@ -1,7 +1,9 @@
 """`Replica.read` with a function: where and how often it runs, and what its caller gets."""
 
 import asyncio
+import decimal
 import sys
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -195,3 +197,58 @@ def test_read_gives_any_value_and_any_exception_under_threads_and_asyncio(config
             replica.read(lambda _: replica.read(commands))
         assert replica.read(b"?") == b"1"
     asyncio.run(read_all())
+
+
+TENANT = ContextVar("tenant", default="nobody")
+SCALE = ContextVar("scale", default=0)
+
+
+class Wallet(epaxos.StateMachine):
+    """Its first command sets a variable and a precision. Each command answers with what it then sees."""
+
+    def apply(self, command):
+        if command == b"set":
+            SCALE.set(2)
+            decimal.getcontext().prec = 40
+        return repr(in_context(self)).encode()
+
+
+def in_context(machine):
+    return TENANT.get(), SCALE.get(), decimal.getcontext().prec
+
+
+def meddle(machine):
+    TENANT.set("intruder")
+    SCALE.set(7)
+    decimal.getcontext().prec = 3
+
+
+@pytest.mark.parametrize("style", ["threads", "asyncio", "trio"])
+def test_read_sees_the_context_of_its_caller_and_sets_nothing_beyond_its_call(configure, style):
+    async def use(replica, result):
+        await result(replica.propose(b"set", retry_s=30))
+        TENANT.set("acme")
+        decimal.setcontext(decimal.Context(prec=5))
+        for options in ({}, {"stale": True}, {"retry_s": 30}):
+            keys = (TENANT.get().encode() for _ in range(2))
+            assert await result(replica.read(in_context, reads=keys, **options)) == ("acme", 2, 40)
+            await result(replica.read(meddle, **options))
+        assert await result(replica.propose(b"get")) == b"('nobody', 2, 40)"
+        assert in_context(None) == ("acme", 0, 5)
+        keys = (TENANT.get() for _ in range(1))
+        with pytest.raises(TypeError, match="not str: 'acme'"):
+            await result(replica.read(in_context, reads=keys))
+
+    async def as_it_is(value):
+        return value
+
+    async def main():
+        decimal.setcontext(decimal.Context())  # under trio, the replica inherits this object
+        if style == "threads":
+            with opened(configure(1), "CA", "data", Wallet) as replica:
+                await use(replica, as_it_is)
+        else:
+            async with opened(configure(1), "CA", "data", Wallet) as replica:
+                await use(replica, lambda awaitable: awaitable)
+
+    trio.run(main) if style == "trio" else asyncio.run(main())
