@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -20,6 +19,11 @@ def ledger(rng: Random) -> Made:
     return account + b" %d" % rng.randrange(-5, 9), [], [account]
 
 
+def payments(rng: Random) -> Made:
+    account = rng.choice(("alice", "bob", "eve"))
+    return json.dumps([account, rng.randrange(-5, 9)]).encode(), [], [account.encode()]
+
+
 def jobs(rng: Random) -> Made:
     command = rng.choice((b"put %d", b"put %d", b"take %d", b"done %d"))
     return command % rng.randrange(6), [], [b"jobs"]
@@ -30,21 +34,40 @@ def settings(rng: Random) -> Made:
     return b"set %b v %d" % (key, rng.randrange(9)), [], [key]
 
 
+def balance(rng):
+    account = rng.choice(("alice", "bob", "eve"))
+    return lambda ledger: ledger.balances.get(account, 0), [account.encode()]
+
+
+def amount(rng):
+    article = rng.choice(("alice", "bob", "eve"))
+    return lambda stock: stock.amount_of(article), [article.encode()]
+
+
+def counts(rng):
+    return lambda jobs: (len(jobs.waiting), len(jobs.taken)), [b"jobs"]
+
+
+def setting(rng):
+    key = rng.choice((b"colour", b"size", b"shape"))
+    return lambda settings: settings.values.get(key.decode()), [key]
+
+
 @pytest.mark.parametrize(
-    ("module", "name", "commands"),
+    ("module", "name", "commands", "reads"),
     [
-        ("ledger", "Ledger", ledger),
-        ("stock", "Stock", ledger),
-        ("jobs", "Jobs", jobs),
-        ("settings", "Settings", settings),
+        ("ledger", "Ledger", ledger, balance),
+        ("service", "Ledger", payments, balance),
+        ("stock", "Stock", ledger, amount),
+        ("jobs", "Jobs", jobs, counts),
+        ("settings", "Settings", settings, setting),
     ],
 )
 @pytest.mark.thorough
-def test_the_example_machine_passes_the_machine_check(
-    module: str, name: str, commands: Callable[[Random], Made], repository: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_example_machine_passes_the_machine_check(module, name, commands, reads, repository, monkeypatch):
     monkeypatch.syspath_prepend(str(repository / "examples"))
-    report = check_machine(getattr(importlib.import_module(module), name), commands)
+    monkeypatch.setattr("logging.basicConfig", lambda **_: None)  # the service calls it when it is imported
+    report = check_machine(getattr(importlib.import_module(module), name), commands, reads=reads)
     assert report.hash_seeds == 2 and (report.pairs > 100 or module == "jobs")
 
 
