@@ -86,6 +86,35 @@ async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
             db.execute("UPDATE saved SET position = ?", (entries.position,))
 
 
+class Backlog:
+    """The payments that the projection lacks. All handlers that wait share each look at the log."""
+
+    def __init__(self, replica: epaxos.Replica, db: sqlite3.Connection) -> None:
+        self._replica = replica
+        self._db = db
+        self._looking = asyncio.Lock()
+        self._next_look: asyncio.Task[frozenset[str]] | None = None
+
+    async def wait(self) -> None:
+        """Return once the projection has every payment that any site had acknowledged before the call."""
+        left = await self.ids()
+        while left:
+            left &= await self.ids()
+
+    async def ids(self) -> frozenset[str]:
+        """Return what the next look finds. A look that has begun may miss the caller's payment."""
+        if self._next_look is None:
+            self._next_look = asyncio.create_task(self._look())
+        return await asyncio.shield(self._next_look)  # one caller's timeout must not cancel it for the others
+
+    async def _look(self) -> frozenset[str]:
+        async with self._looking:
+            await asyncio.sleep(0.005)  # the projection gets on, and more callers join
+            self._next_look = None
+            (saved,) = self._db.execute("SELECT position FROM saved").fetchone() or ("",)
+            return frozenset([entry.id async for entry in self._replica.log(after=saved, follow=False)])
+
+
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     site, config, app.state.gap = os.environ["SITE"], epaxos.Config.load("cluster.toml"), None
@@ -93,6 +122,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         with closing(sqlite3.connect(f"{site}.db")) as app.state.db:
             opening = epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log)
             async with opening as app.state.replica, asyncio.TaskGroup() as tasks:
+                app.state.backlog = Backlog(app.state.replica, app.state.db)
                 projecting = tasks.create_task(project(app.state.replica, app.state.db))
                 yield
                 projecting.cancel()
@@ -112,21 +142,31 @@ async def pay(account: str, amount: Annotated[int, Query(ge=-(10**9), le=10**9)]
 
 @app.get("/accounts/{account}")
 async def balance(account: str) -> int:
-    replica: epaxos.Replica = app.state.replica
-    return int(await replica.read(lambda ledger: ledger.balances.get(account, 0), reads=[account.encode()], retry_s=30))
+    replica: epaxos.Replica[Ledger] = app.state.replica
+    return await replica.read(lambda ledger: ledger.balances.get(account, 0), reads=[account.encode()], retry_s=30)
 
 
 @app.get("/accounts/{account}/statement")
 async def statement(account: str) -> Any:
     if app.state.gap:
         raise HTTPException(503, app.state.gap)
+    try:
+        await asyncio.wait_for(app.state.backlog.wait(), 5)
+    except TimeoutError:
+        raise HTTPException(503, "the statements lag, or this site reaches no quorum") from None
     query = "SELECT amount FROM payments WHERE account = ? ORDER BY rowid"
     return [amount for (amount,) in app.state.db.execute(query, (account,))]
+
+
+@app.get("/lag")
+async def lag() -> int:
+    """Return the number of payments that this site's statements lack."""
+    return len(await app.state.backlog.ids())
 
 
 @app.exception_handler(epaxos.EpaxosError)
 async def failed(request: Request, error: epaxos.EpaxosError) -> JSONResponse:
     """409: refused by the ledger. 503: not applied, so try again. 504: perhaps applied."""
-    codes = {epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.Unknown: 504}
+    codes = {epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.LogTruncated: 503, epaxos.Unknown: 504}
     code = next((code for kind, code in codes.items() if isinstance(error, kind)), 500)
     return JSONResponse({"detail": str(error)}, code)

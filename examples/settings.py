@@ -39,16 +39,19 @@ class Settings(epaxos.VersionedMachine):
 async def watch(replica: epaxos.Replica, file: trio.Path) -> None:
     """Print every change, in the order in which they took effect. After a crash the last one may appear again."""
     saved = await file.read_text() if await file.exists() else ""
-    async for entry in replica.log(after=saved):
-        if not entry.refused:
+    entries = replica.log(after=saved)
+    while True:
+        entry = await entries.poll(timeout_s=10)
+        if entry is not None and not entry.refused:
             _, key, value = entry.payload.decode().split(" ", 2)
             print(key, "is now", value, flush=True)
         beside = file.with_suffix(".new")
-        await beside.write_text(entry.position)
+        await beside.write_text(entries.position)
         await beside.replace(file)  # atomic, so a crash leaves one whole position
 
 
 async def main(name: str, verb: str, *words: str) -> None:
+    replica: epaxos.Replica[Settings]
     config = epaxos.Config.load("cluster.toml")
     async with epaxos.open_replica(config, name, Settings, data=name) as replica:
         if verb == "watch":

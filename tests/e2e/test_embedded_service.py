@@ -8,6 +8,7 @@ import sys
 import urllib.error
 import urllib.request
 from contextlib import AsyncExitStack, closing
+from urllib.parse import urljoin
 
 import pytest
 import trio
@@ -21,6 +22,8 @@ from tests.support.processes import epaxos, running
 pytestmark = pytest.mark.e2e
 
 SITES = ("CA", "VA", "IR")
+PAYMENTS = 84
+"""For each of twelve customers."""
 
 
 @pytest.fixture
@@ -72,7 +75,10 @@ class Service:
         """Return the answer, or the code of an error as a text. Return None if the site does not listen."""
 
         def send():
-            url, method = f"http://127.0.0.1:{self.ports[site]}/accounts/{path}", "POST" if "?" in path else "GET"
+            url, method = (
+                urljoin(f"http://127.0.0.1:{self.ports[site]}/accounts/", path),
+                "POST" if "?" in path else "GET",
+            )
             try:
                 with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=WITHIN_S) as response:
                     return json.load(response)
@@ -92,7 +98,8 @@ class Service:
 
     async def all_state(self, account, amounts):
         for site in SITES:
-            await self.until(site, f"{account}/statement", lambda found: found == amounts)
+            await self.until(site, f"{account}/statement", lambda found: found != "503")
+            assert await self.ask(site, f"{account}/statement") == amounts
             assert await self.ask(site, account) == sum(amounts)
 
     def edit(self):
@@ -141,6 +148,20 @@ async def test_the_service_deploys_its_second_version_and_states_each_payment_on
     async with running(folder, "-m", "uvicorn", "service:app", "--port", str(service.ports["IR"])) as old:
         with trio.fail_after(WITHIN_S):
             assert await old.process.wait() == 1, "the service ends with its replica"
+
+
+@pytest.mark.trio
+async def test_the_next_statement_has_each_payment_under_traffic_at_all_sites(service):
+    async def customer(site, account):
+        for number in range(1, PAYMENTS + 1):
+            assert await service.ask(site, f"{account}?amount=1") == number
+            assert await service.ask(site, f"{account}/statement") == [1] * number
+
+    await service.start(*SITES)
+    async with trio.open_nursery() as nursery:
+        for number in range(12):
+            nursery.start_soon(customer, SITES[number % 3], f"customer{number}")
+    await service.until("CA", "../lag", lambda lag: lag == 0)
 
 
 @pytest.mark.trio

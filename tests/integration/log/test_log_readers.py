@@ -8,7 +8,7 @@ import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 
 import pytest
@@ -247,7 +247,7 @@ async def test_the_example_in_the_manual_reads_a_key_to_its_end_and_follows_it_w
     autojump_clock, cluster_text, repository
 ):
     page = (repository / "docs" / "how-to" / "follow-the-log.md").read_text(encoding="utf-8")
-    examples = [each for each in re.findall(r"(?s)```python\n(.*?)```", page) if "follow=False" in each]
+    examples = [each for each in re.findall(r"(?s)```python\n(.*?)```", page) if "events =" in each]
     async with serving(cluster_text) as cluster:
         ca, va, _, _ = cluster.replicas.values()
         await ca.append(b"old", key=b"order-7")
@@ -257,6 +257,30 @@ async def test_the_example_in_the_manual_reads_a_key_to_its_end_and_follows_it_w
         await ca.append(b"new", key=b"order-7")
         assert (names["events"], (await anext(ca.log(names["saved"], key=b"order-7"))).payload) == ([b"old"], b"new")
         assert ca.status()["checkpoints"]["executed"] == 0
+
+
+def test_the_wait_in_the_manual_returns_once_a_slow_consumer_has_the_write(configure, repository):
+    page = (repository / "docs" / "how-to" / "follow-the-log.md").read_text(encoding="utf-8")
+    blocks = re.findall(r"(?s)```python\n(.*?)```", page)
+    wait = next(each for each in blocks if "unhandled" in each).replace("timeout(5)", f"timeout({WITHIN_S})")
+    loop = blocks[0].replace("    with db:", "    await asyncio.sleep(0.02)\n    with db:")
+
+    def run(example, names):
+        return eval(compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+
+    async def main():
+        handled, positions = [], [""]
+        async with opened(configure(1), "CA", "data", PlainLog) as replica:
+            names = {"asyncio": asyncio, "replica": replica, "db": nullcontext(), "saved": "", "handle": handled.append}
+            names |= {"save": positions.append, "load_position": lambda: positions[-1]}
+            consumer = asyncio.create_task(run(loop, names))
+            for payload in (b"a", b"b", b"c"):
+                await replica.append(payload, retry_s=WITHIN_S)
+                await run(wait, names)
+                assert handled[-1:] == [payload]
+            consumer.cancel()
+
+    asyncio.run(main())
 
 
 @pytest.mark.trio
@@ -284,6 +308,24 @@ def test_follow_false_is_rejected_in_a_thread_that_waits_while_the_replica_stops
             assert is_waiting.wait(WITHIN_S)
         with pytest.raises(epaxos.Rejected, match="closed"):
             loading.result(WITHIN_S)
+
+
+@pytest.mark.parametrize("take", [anext, lambda entries: entries.poll(WITHIN_S)], ids=["anext", "poll"])
+def test_buffered_entries_give_asyncio_a_turn_in_which_a_cancellation_loses_none(configure, monkeypatch, take):
+    async def main():
+        async with opened(configure(1), "CA", "data", PlainLog) as replica:
+            await replica.append(b"0", key=b"k", retry_s=WITHIN_S)
+            await replica.propose_many((b"%d" % number, [b"k"]) for number in range(1, 20))
+            await replica.position()  # all entries are durable now, so one page has them
+            entries = replica.log(after="")
+            for number in range(20):
+                taking = asyncio.ensure_future(take(entries))
+                await asyncio.sleep(0)
+                assert taking.cancel(), "the entry came without a turn of the event loop"
+                assert (await take(entries)).payload == b"%d" % number
+
+    monkeypatch.setattr("epaxos.shell.consumer.YIELD_S", 0)
+    asyncio.run(main())
 
 
 # -- positions that are not of this log
