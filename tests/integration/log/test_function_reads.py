@@ -2,7 +2,9 @@
 
 import asyncio
 import decimal
+import io
 import sys
+import threading
 from contextvars import ContextVar
 from functools import partial
 
@@ -13,6 +15,8 @@ import epaxos
 from epaxos.kv.machine import Kv
 from epaxos.machines.interface import PlainLog
 from epaxos.peers.cluster_version import ClusterVersion
+from epaxos.runtime import long_calls
+from tests.conftest import WITHIN_S
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import KIB, History, cut_off, running, small, until, write
 from tests.support.tallies import Tally
@@ -252,3 +256,45 @@ def test_read_sees_the_context_of_its_caller_and_sets_nothing_beyond_its_call(co
                 await use(replica, lambda awaitable: awaitable)
 
     trio.run(main) if style == "trio" else asyncio.run(main())
+
+
+class Stalling(epaxos.StateMachine, io.StringIO):
+    """Each call returns only once an event has named it. The machine is also the file that gets the events."""
+
+    def __init__(self):
+        super().__init__()
+        self.is_named = threading.Event()
+
+    def write(self, text):
+        if "slow_method" in text:
+            super().write(text)
+            self.is_named.set()
+
+    def apply(self, command):
+        return self.report()
+
+    def report(self):
+        self.is_named.clear()
+        assert self.is_named.wait(WITHIN_S)
+        return b""
+
+
+@pytest.mark.parametrize("has_factory", [True, False])
+def test_a_slow_function_and_a_slow_apply_are_named_while_they_run(configure, monkeypatch, has_factory):
+    monkeypatch.setattr(long_calls.long_call, "__defaults__", (0.05,))
+    monkeypatch.setattr(long_calls, "LOOK_S", 0.02)
+    machine = Stalling()
+    given = (lambda: machine) if has_factory else machine
+    with epaxos.open_replica(configure(1), "CA", given, data="data", log=epaxos.Log("CA", out=machine)) as replica:
+        replica.read(partial(Stalling.report), retry_s=WITHIN_S)
+        replica.propose(b"")
+    of_read, of_apply = machine.getvalue().splitlines()
+    assert "the read Stalling.report has run for" in of_read and f"{__file__}:" in of_read
+    assert "Stalling.apply has run for" in of_apply
+
+
+@pytest.mark.trio
+async def test_a_virtual_cluster_starts_no_thread_to_watch_its_machines(autojump_clock, cluster_text):
+    before = set(threading.enumerate())
+    async with running(small(cluster_text(1))):
+        assert set(threading.enumerate()) <= before
