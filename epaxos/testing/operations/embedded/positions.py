@@ -8,13 +8,17 @@ predecessor of an item that survives is the same in every history. Each step of 
 from __future__ import annotations
 
 import math
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
+from unittest.mock import patch
 
 import trio
 
 import epaxos
+from epaxos.config.limits import LimitsConfig
 from epaxos.engine.log.texts import OTHER_LOG, OTHER_ORDER
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.storage.records import END_OF_KEYS
 from epaxos.testing.operations.embedded.life import Life, check_alive, handle_of
 from epaxos.testing.operations.embedded.lists import KEYS, Lists
@@ -23,6 +27,8 @@ from epaxos.testing.operations.ledger import demand
 
 FOLLOWED: Final = (KEYS[0], KEYS)
 """The keys of each consumer: one key, or all."""
+SMALL_PAGES: Final = (150, 600)
+"""Values of `history_page_bytes` with which a page has a few entries."""
 
 
 class TextConsumer:
@@ -73,7 +79,8 @@ class TextConsumer:
             async for entry in entries:
                 check_alive()
                 self._handle(item := life.journal.item_of(entry))
-                self._save(entry.position, place, item)
+                text = life.noise.choice([entry.position, entries.position])
+                self._save(text, place, item if text == entry.position else "")
                 if not (most := most - 1):
                     return False
         except epaxos.LogTruncated as error:
@@ -159,6 +166,14 @@ class TextConsumer:
             owed = [] if first is None else items[items.index(first) if first in items else 0 :]
             owed += [item for item in items if int(item[1:]) >= self._sent_before]
             demand(self._had.issuperset(owed), f"a position skips entries: {sorted({*owed} - self._had)}")
+
+
+def small_pages(life: Life) -> AbstractContextManager[object]:
+    """Draw the size of a page of the log, for all replicas of a life. At its default, most logs here have one page."""
+    page_bytes = life.noise.choice([*SMALL_PAGES, INTERNAL_LIMITS.history_page_bytes])
+    internal = INTERNAL_LIMITS._replace(history_page_bytes=page_bytes)
+    real = LimitsConfig.engine
+    return patch.object(LimitsConfig, "engine", lambda limits: real(limits)._replace(internal=internal))
 
 
 async def damage_a_record(life: Life) -> None:
