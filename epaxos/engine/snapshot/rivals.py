@@ -1,9 +1,9 @@
 """Tries other peers during the fetch of a snapshot, and finds one that would be done much sooner than the source.
 
 All parts of a snapshot come from one source, so a change of source wastes what has arrived. A *rival* therefore gets
-its trial (`epochs/sources.py`) while the transfer goes on: it sends parts of its own snapshot, which are only counted.
-If the rival is no faster, or never makes an offer, nothing is lost. If it wins, its transfer starts over, and is
-stored. No peer wins twice in one fetch, so the fetch ends.
+its trial (`epochs/sources.py`) while the transfer goes on: it sends parts of its own snapshot, which stay in memory.
+If the rival is no faster, or never makes an offer, nothing is lost. If it wins, its transfer replaces the source's. No
+peer wins twice in one fetch, so the fetch ends.
 
 `SnapshotTransfer` passes in the offers and the parts, and sends the requests.
 """
@@ -11,12 +11,31 @@ stored. No peer wins twice in one fetch, so the fetch ends.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.sources import Sources
 from epaxos.engine.snapshot.fetch import Requests, Transfer
 from epaxos.ids import PeerId
 from epaxos.messages import Part
+
+TRIAL_BYTES_MAX: Final = 16 << 20
+"""A rival is asked for no further part once this much of its snapshot is in memory. So a source that sends over half of
+this in a first trial is never left."""
+
+
+class Rival(NamedTuple):
+    """A peer on trial."""
+
+    peer: PeerId
+    transfer: Transfer
+    parts: list[Part]
+    """The parts that have arrived."""
+
+    def requests(self, now_us: int) -> Requests:
+        """Return the requests that fill the rival's window."""
+        has_room = self.transfer.size_bytes < TRIAL_BYTES_MAX
+        return [(self.peer, each) for each in self.transfer.requests(now_us)] if has_room else []
 
 
 class Rivals:
@@ -26,7 +45,7 @@ class Rivals:
         self.sources = Sources(peers, trial_us)
         self._used: set[PeerId] = set()
         """The peers that have been the source."""
-        self._rival: tuple[PeerId, Transfer] | None = None
+        self._rival: Rival | None = None
 
     def begin(self, source: PeerId, now_us: int) -> None:
         """Record that a transfer from `source` begins."""
@@ -39,7 +58,7 @@ class Rivals:
         is_judged = self.sources.judge(source, now_us)
         if self._rival is None:
             return is_judged
-        if self.sources.judge(self._rival[0], now_us):
+        if self.sources.judge(self._rival.peer, now_us):
             self._rival = None
         return self._rival is None
 
@@ -51,16 +70,18 @@ class Rivals:
 
     def try_out(self, rival: PeerId, offered: Transfer, now_us: int) -> Requests:
         """Begin the trial of a rival, and return the first requests to it."""
-        self._rival = rival, offered
+        self._rival = Rival(rival, offered, [])
         self.sources.begin(rival, now_us)
-        return [(rival, each) for each in offered.requests(now_us)]
+        return self._rival.requests(now_us)
 
-    def on_part(self, peer: PeerId, message: Part, now_us: int) -> Transfer | None:
-        """Count a part if it belongs to the rival's trial, and then return the rival's transfer."""
-        if self._rival is None or self._rival[0] != peer or not self._rival[1].on_part(message, now_us):
+    def on_part(self, peer: PeerId, message: Part, now_us: int) -> Rival | None:
+        """Keep a part if it belongs to the rival's trial, and then return that rival."""
+        rival = self._rival
+        if rival is None or rival.peer != peer or not rival.transfer.on_part(message, now_us):
             return None
+        rival.parts.append(message)
         self.sources.received(peer, len(message.data))
-        return self._rival[1]
+        return rival
 
     def has_won(self, rival: PeerId, source: PeerId, transfer: Transfer, now_us: int) -> bool:
         """True if the rival would send its whole snapshot much sooner than the source sends the rest of `transfer`."""
