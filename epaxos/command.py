@@ -18,6 +18,7 @@ the engine defines the rest (`sessions/stamps.py`).
     version 2:        u8 version | u8 flags = 0 | u16 origin | u32 engine entries | u32 incarnation | u48 number
                       | u48 time
     versions 3, 6, 9: as version 2, but the time may be 0
+    version 11:       as version 9, but the flags may be `SET_BACK`
 
 Some cluster versions changed the results of commands. From 3 on, the batch's version is the newest such cluster version
 that its replica was using. It selects how the commands behave, so a batch has the same effect at every replica and in
@@ -49,9 +50,13 @@ from epaxos.ids import BatchNumber
 VERSION: Final = 1
 TIMED_VERSION: Final = 2
 """The first batch version whose header has a time."""
-LAST_VERSION: Final = 9
+KEY_TIMES_SINCE: Final = 11
+"""The first version in which keys have a time (`kv/keyspace/times.py`), and a batch may have the flag `SET_BACK`."""
+SET_BACK: Final = 0x01
+"""A flag of a batch: the clocks were ahead and have been corrected, so its commands ignore the times of their keys."""
+LAST_VERSION: Final = 11
 """The last cluster version that changed the result of a command, or the memory that it takes."""
-_VERSIONS: Final = (VERSION, TIMED_VERSION, 3, 6, LAST_VERSION)
+_VERSIONS: Final = (VERSION, TIMED_VERSION, 3, 6, 9, LAST_VERSION)
 """The versions of the batch format that exist.
 
 A release refuses a batch version that it does not know, so no other version is ever written.
@@ -216,9 +221,9 @@ class Batch:
         else:
             version, flags, origin, entries, incarnation, number = HEADER.unpack_from(data)
             time_ms = 0
-        if version not in _VERSIONS or flags:
-            known = ", ".join(map(str, _VERSIONS))
-            raise ProtocolError(f"batch version {version}, flags {flags}; this release knows {known}, flags 0")
+        if version not in _VERSIONS or (flags and (flags != SET_BACK or version < KEY_TIMES_SINCE)):
+            known = f"{', '.join(map(str, _VERSIONS))}, and from {KEY_TIMES_SINCE} on the flag {SET_BACK}"
+            raise ProtocolError(f"batch version {version}, flags {flags}; this release knows {known}")
         self.data = data
         self.name = BatchNumber(origin, incarnation, number)
         self.engine_entries = entries
@@ -238,6 +243,20 @@ class Batch:
         batch.engine_entries = engine_entries
         batch.time_ms = time_ms
         return batch
+
+    def with_commands(self, packed: bytes, engine_entries: int = 0) -> Batch:
+        """Return a batch of other commands that run as these would: with the same name, time, version and flags."""
+        batch = Batch.of(self.name, packed, engine_entries, self.time_ms, self.version)
+        return batch.set_back() if self.is_set_back else batch
+
+    def set_back(self) -> Batch:
+        """Return the batch with the flag `SET_BACK`. Raises ProtocolError if its version has no flags."""
+        return Batch(bytes((self.version, SET_BACK)) + self.data[2:])
+
+    @property
+    def is_set_back(self) -> bool:
+        """True if the batch has the flag `SET_BACK`."""
+        return self.data[1] == SET_BACK
 
     @property
     def version(self) -> int:

@@ -44,8 +44,8 @@ cdef object need(state, Table values, Part at, kind):
     return found
 
 
-cdef Outcome add_to_container(state, Table values, uint8_t op, Part at, Buffer *out) except FAILED:
-    """Run one of the operations above."""
+cdef Outcome add_to_container(state, Table values, uint8_t op, Part at, uint64_t now_ms, Buffer *out) except FAILED:
+    """Run one of the operations above. `now_ms` is the time of XADD."""
     cdef list args = unpack_args(payload_of(at))
     if not args:
         return NOT_RUN
@@ -61,7 +61,7 @@ cdef Outcome add_to_container(state, Table values, uint8_t op, Part at, Buffer *
     if op == XADD and len(args) > 1 and len(args) % 2 and args[0] == b"*":
         found = need(state, values, at, Stream)
         if found is not None and found.last_id != stream.MAX_ID:
-            return add_entry(found, args[1:], state.now_ms, out)
+            return add_entry(found, args[1:], now_ms, out)
     return NOT_RUN
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product, takewhile
 from pathlib import Path
@@ -22,7 +23,9 @@ from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster
 from epaxos.bench.load.resp import ErrorReply, pack
 from epaxos.cli import health
 from epaxos.config import Config
+from epaxos.kv.keyspace.store import Content
 from epaxos.kv.machine import Kv
+from epaxos.kv.saved import load_records
 from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.terminal.console import Console
 from tests.compat.program import COMPACTING, TypesUsers, say_all
@@ -321,6 +324,63 @@ async def test_replicas_go_back_under_load_until_the_upgrade_is_finished(
     judgement = crowd.history.judge()
     assert judgement.sound, crowd.history.explain(judgement)
     assert not judgement.undecided
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("release", [each for each in RELEASES if each.version == "0.11.0"], ids=["0.11.0"])
+async def test_keys_get_their_times_only_when_the_upgrade_is_finished(
+    released: tuple[str, ...], protocol: str, tmp_path: Path
+) -> None:
+    """Sites renew shared TTLs throughout. The replicas, a backup and a recovery must give each key the same end."""
+    spec = ClusterSpec(names=NAMES, directory=tmp_path, protocol=protocol, program=released, limits=COMPACTING)
+    keys, renewals = [f"k{at}" for at in range(10)], Counter[str]()
+
+    async def renew(name: str) -> None:
+        rng = Random(name)
+        while True:
+            key, ttl_s = rng.choice(keys), str(rng.randrange(1_000, 2_000))
+            with suppress(ErrorReply, ClusterError, OSError, trio.BrokenResourceError):  # its replica may be down
+                await cluster.ask(name, *rng.choice((("SET", key, name, "EX", ttl_s), ("EXPIRE", key, ttl_s))))
+                renewals[name] += 1
+            await trio.sleep(0.005)
+
+    async def renewed() -> None:
+        renewals.clear()
+        await cluster.wait_ready(within_s=WITHIN_S)
+        for name in NAMES:
+            await cluster.wait_until(name, lambda name, _: renewals[name] > 30, within_s=WITHIN_S, what="renew")
+
+    def loaded(file: str) -> Content:
+        epaxos.load_state(tmp_path / file, machine := Kv())
+        return load_records(machine.save())
+
+    with trio.fail_after(3 * WITHIN_S):
+        async with local_cluster(spec) as cluster:
+            async with trio.open_nursery() as nursery:
+                for name in NAMES:
+                    nursery.start_soon(renew, name)
+                await renewed()
+                new = ClusterSpec.program
+                for name, program in (*product(NAMES, [new]), ("CA", released), ("CA", new)):
+                    await cluster.stop(name)
+                    cluster.spec = replace(spec, program=program)
+                    await cluster.launch(name)
+                    await renewed()
+                await cluster.administer("backup", str(tmp_path / "unfinished"))
+                await cluster.administer("finish-upgrade")
+                await renewed()
+                nursery.cancel_scope.cancel()
+            for name in NAMES:  # a cancelled renewal may still be under way
+                await cluster.ask(name, "MSET", *(word for key in keys for word in (key, name)))
+            for at, key in enumerate(keys):
+                await cluster.ask(NAMES[at % len(NAMES)], "EXPIRE", key, "1000")
+            ends = [{key.encode(): await cluster.ask(name, "PEXPIRETIME", key) for key in keys} for name in NAMES]
+            await cluster.administer("backup", str(tmp_path / "backup"))
+            cluster.check()
+    epaxos.recover([tmp_path / "CA", tmp_path / "IR"], tmp_path / "recovered")
+    assert not loaded("unfinished").times
+    assert loaded("backup").times == loaded("recovered").times == {key: ms - 1_000_000 for key, ms in ends[0].items()}
+    assert [*ends, loaded("backup").expires, loaded("recovered").expires] == 5 * ends[:1]
 
 
 async def test_a_cluster_with_a_dead_member_is_upgraded_and_gets_a_new_one(

@@ -62,7 +62,7 @@ class Replies:
             parts: list[bytes] = []
             start = 0
             for missed in self._applier.unanswered:
-                alone = Batch.of(batch.name, _command(batch, missed.at), time_ms=batch.time_ms, version=batch.version)
+                alone = batch.with_commands(_command(batch, missed.at))
                 parts += data[start : missed.offset], self._applier.read_unexpired(alone)
                 start = missed.offset
         except MachineError:

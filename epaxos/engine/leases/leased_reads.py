@@ -25,7 +25,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final
 
-from epaxos.command import CONT, READ, WHOLE, Batch
+from epaxos.command import CONT, READ, WHOLE
 from epaxos.engine.apply.replies import Replies
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.hot_keys import NO_KEYS
@@ -121,12 +121,15 @@ class LeasedReads:
         # Memory is short for some command. Leave the slice to admission, which finds the command to reject.
         if self._headroom.lack(slice_.packed):
             return slice_
+        # Without a time no key expires. Leave the slice to admission, which holds it until the time is known.
+        if not time_ms and self._queue.context.finds_expired(slice_.packed):
+            return slice_
         self._counters.local += local
         rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
         answered = slice_ if rest is None else slice_.select(verdicts.translate(_IS_LOCAL))
         # The name seeds random replies, so each batch needs its own.
         name = BatchNumber(UNNAMED.origin, 0, next(self._numbers))
-        batch = Batch.of(name, answered.packed, time_ms=time_ms, version=self._queue.context.version)
+        batch = self._queue.context.batch(name, answered.packed, time_ms)
         self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {slice_.submitted_us: local}))
         return rest
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypedDict, TypeVar, Unpack
 
-from epaxos.command import OPTIONS, READ, Command
+from epaxos.command import OPTIONS, READ, WHOLE, Command
 from epaxos.kv.commands.operations import TYPED, Call, Misfit, unpack_args, unreadable
 from epaxos.kv.keyspace.store import Refusal, Store
 from epaxos.storage.identity import FIRST_VERSION
@@ -53,7 +53,7 @@ class Operation:
     since: int = FIRST_VERSION
     """The cluster version that the operation came with. Below it, replicas refuse the command."""
     timed: bool = False
-    """True if the operation needs the time of its batch."""
+    """True if the operation needs a time. It leaves that on its keys, so a change of this needs a cluster version."""
     tells: bool = False
     """True if the operation publishes a message."""
     undo: Undo = Undo.WHOLE
@@ -141,11 +141,34 @@ def apply(store: Store, command: Command) -> bytes:
     store.event = found.event
     run = _EARLIER[found.code].get(store.version, found.run) if found.code in _EARLIER else found.run
     try:
-        return run(Call(store, [entry.key for entry in command], found.arguments(command), command))
+        call = Call(store, [entry.key for entry in command], found.arguments(command), command)
+        return _run_timed(run, call) if found.timed else run(call)
     except Refusal as refusal:
         return refusal.reply
     except Misfit:
         raise unreadable(command[0]) from None
+
+
+def _run_timed(run: Function, call: Call) -> bytes:
+    """Run a command no earlier than the times of its keys. Unless it fails, leave its time on those that it writes.
+
+    Reads leave no time, since most of them run at one replica only.
+    """
+    store = call.store
+    outer_ms = store.now_ms
+    store.advance(keys_without(WHOLE, call.command))
+    try:
+        reply = run(call)
+        if not reply.startswith(b"-"):
+            store.stamp(keys_without(READ | WHOLE, call.command))
+        return reply
+    finally:
+        store.now_ms = outer_ms
+
+
+def keys_without(flags: int, command: Command) -> list[bytes]:
+    """Return the keys of the entries that have none of these flags."""
+    return [entry.key for entry in command if not entry.flags & flags]
 
 
 class Shape(enum.IntEnum):

@@ -22,7 +22,7 @@ from typing import Final
 from epaxos.command import OPTIONS, READ, WHOLE, Command, Entry, writing
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import ANY, Call, Misfit
-from epaxos.kv.commands.registry import apply, operation
+from epaxos.kv.commands.registry import apply, keys_without, operation
 from epaxos.kv.keyspace.codes import Op
 
 WATCHER_BYTES: Final = 16
@@ -66,7 +66,12 @@ def exec_(call: Call) -> bytes:
     kept = [store.unmark(key, watcher) for key in dict.fromkeys(entry.key for entry in watched)]
     if not all(kept):
         return replies.NIL_ARRAY
-    return replies.array([apply(store, command) for command in queued])
+    outer_ms = store.now_ms
+    store.advance(keys_without(WHOLE, call.command))  # one time for all, so that keys with equal TTLs end together
+    try:
+        return replies.array([apply(store, command) for command in queued])
+    finally:
+        store.now_ms = outer_ms
 
 
 @operation(Op.WATCH, 1, keys=ANY)

@@ -1,7 +1,7 @@
 """The expiry times of keys, with a calendar of what has expired and no command has touched since.
 
 The calendar is not part of the replicated state. It tells a replica which keys to propose for removal. This is the
-pure-Python fallback of `ext/expires.pxi`.
+pure-Python fallback of `Expires` in `ext/times.pxi`.
 """
 
 from __future__ import annotations

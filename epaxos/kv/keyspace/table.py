@@ -73,6 +73,18 @@ class PyTable(dict[bytes, V]):
         for key, value in values.items():
             self[key] = value
 
+    def blank(self, values: Mapping[bytes, object] | None = None) -> dict[bytes, V]:
+        """Return an empty mapping, to be filled with `update` and passed to `replace`.
+
+        Compiled, the times of keys lie beside their values. So their mapping is made for that of the `values`.
+        """
+        return {}
+
+    def replace(self, values: dict[bytes, V]) -> None:
+        """Replace the content by that of a mapping from `blank`, which must not be used again."""
+        self.clear()
+        self.update(values)
+
 
 class PyKeys(PyTable[V]):
     """A table that also keeps its keys in the order of SCAN."""
@@ -97,15 +109,6 @@ class PyKeys(PyTable[V]):
         """See `dict.clear`."""
         self.order = Order()
         super().clear()
-
-    def blank(self) -> dict[bytes, V]:
-        """Return an empty mapping, to be filled with `update` and passed to `replace`."""
-        return {}
-
-    def replace(self, values: dict[bytes, V]) -> None:
-        """Replace the content by that of a mapping from `blank`, which must not be used again."""
-        self.clear()
-        self.update(values)
 
 
 class PyView(Generic[V]):

@@ -8,7 +8,7 @@ from typing import Final
 
 from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES, READ, WHOLE, Command
 from epaxos.kv import replies
-from epaxos.kv.commands.registry import OPERATIONS, apply
+from epaxos.kv.commands.registry import OPERATIONS, apply, keys_without
 from epaxos.kv.keyspace.access_rules import refusal_reason
 from epaxos.kv.keyspace.budget import IN_PLACE_SINCE, OVER
 from epaxos.kv.keyspace.codes import Op
@@ -60,13 +60,16 @@ class UndeclaredKey(Exception):
 class Host:
     """The context in which the commands of one run of a script execute."""
 
-    __slots__ = ("_journal", "_keys", "_messages", "_store", "dialect", "may_write", "now_ms", "unshared", "version")
+    __slots__ = (
+        "_journal", "_keys", "_messages", "_store", "_written", "dialect", "may_write", "now_ms", "unshared", "version",
+    )  # fmt: skip
 
     def __init__(self, store: Store, command: Command) -> None:
         """`command` is that of the script. See `scripts.eval_`."""
         self._store = store
         self._journal = Journal(store)
         self._messages: list[Command] = []
+        self._written: set[bytes] = set()
         self._keys = None if command[0].flags & WHOLE else {entry.key for entry in command}
         """The footprint, or None for the whole state."""
         self.may_write = command[0].op in _WRITING
@@ -87,8 +90,12 @@ class Host:
         """End the run, whatever its outcome."""
         self._journal.close()
 
-    def publish(self) -> None:
-        """Publish the messages of the script: it is not undone any more."""
+    def commit(self) -> None:
+        """Leave the script's time on the keys that it has written, and publish its messages: it will not be undone.
+
+        A script that ends with an error keeps its writes, so those get its time too.
+        """
+        self._store.stamp(self._written)
         for command in self._messages:
             apply(self._store, command)
 
@@ -119,7 +126,10 @@ class Host:
         if command[0].op == _PUBLISH:
             self._messages.append(command)
             return 0.0
-        return from_reply(run, self._apply(run, command), null=None if self.dialect == 3 else False)
+        reply = self._apply(run, command)
+        if not reply.startswith(b"-"):
+            self._written.update(keys_without(READ | WHOLE, command))
+        return from_reply(run, reply, null=None if self.dialect == 3 else False)
 
     def _apply(self, run: Run, command: Command) -> bytes:
         """Run a command with what the script has left as its budget. Raises Exhausted or Refusal beyond that."""

@@ -16,7 +16,7 @@ from epaxos.kv.keyspace.budget import BYTES_A_STEP, IN_PLACE_SINCE
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import Container, Edit, Hash, List, Mark, Set, Store, String, Value
+from epaxos.kv.keyspace.store import Container, Edit, Extras, Hash, List, Set, Store, String, Value
 from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.lua.run import Run
 
@@ -106,8 +106,8 @@ class Journal:
         """The steps that restore the old values. They are applied from the last to the first."""
         self._whole: set[bytes] = set()
         """The keys with a `_Whole`. Later changes of them need no step."""
-        self._rest: dict[bytes, tuple[int | None, Mark | None]] = {}
-        """The expiry time and the marks of each key before its first change."""
+        self._extras: dict[bytes, Extras] = {}
+        """What each key had besides its value, before its first change."""
         self._edits: list[Edit] = []
         store.edits = self._edits
 
@@ -122,7 +122,7 @@ class Journal:
         value = self._store.values.get(key)
         if value is None and op == Op.DEL:  # queues delete several keys for each job, and most do not exist
             return 0
-        self._keep_rest(key)
+        self._keep_extras(key)
         if value is None or isinstance(value, String):
             if value is not None and self._store.version >= IN_PLACE_SINCE:
                 run.work(len(value) // BYTES_A_STEP)  # the first change in place may need a copy
@@ -153,13 +153,13 @@ class Journal:
         run.surcharge(_KEY_STEPS * len(self._store.values))
         for key, value in self._store.values.items():
             if key not in self._whole:
-                self._keep_rest(key)
+                self._keep_extras(key)
                 self._keep_whole(key, value)
         return len(self._store.values)
 
-    def _keep_rest(self, key: bytes) -> None:
-        if key not in self._rest:
-            self._rest[key] = self._store.expires.get(key), self._store.marks.get(key)
+    def _keep_extras(self, key: bytes) -> None:
+        if key not in self._extras:
+            self._extras[key] = self._store.extras(key)
 
     def _keep_whole(self, key: bytes, value: Value | None) -> None:
         self._whole.add(key)
@@ -171,5 +171,5 @@ class Journal:
             edit.undo()
         for step in reversed(self._steps):
             step.undo(self._store)
-        for key, (expires_at_ms, marks) in self._rest.items():
-            self._store.restore(key, self._store.values.get(key), expires_at_ms, marks)
+        for key, extras in self._extras.items():
+            self._store.restore(key, self._store.values.get(key), extras)

@@ -107,9 +107,14 @@ def _evaluate(call: Call, source: bytes) -> bytes:
     store.budget.add(limit)
     store.budget.work(_START_STEPS)
     script = _compile(store, source)
+    keys = args[2 : 2 + count]
+    # The entry of a script on the whole state has no keys, so `registry._run_timed` does not know those that it names.
+    access = command[0].flags & (WHOLE | READ)
+    if access & WHOLE:
+        store.advance(keys)
     host = Host(store, command)
     host.may_write = host.may_write and not script.only_reads
-    globals_ = {b"KEYS": Table(args[2 : 2 + count]), b"ARGV": Table(args[2 + count :])}
+    globals_ = {b"KEYS": Table(keys[:]), b"ARGV": Table(args[2 + count :])}
     run = Run(globals_, host, _scripts(store.version).rules)
     if limit:
         run.allow(limit)
@@ -117,6 +122,8 @@ def _evaluate(call: Call, source: bytes) -> bytes:
     with closing(host):
         reply = PROCESS.contain(run, lambda: _run(call, script, source, run, limit))
     store.budget.work(min(steps - run.steps, store.budget.steps))
+    if access == WHOLE and not reply.startswith(b"-"):
+        store.stamp(keys)
     return reply
 
 
@@ -150,7 +157,7 @@ def _run(call: Call, script: Script, source: bytes, run: Run, limit: int) -> byt
     except _FAULTS:
         reply = _BROKEN
     else:
-        host.publish()
+        host.commit()
         return reply
     host.undo()
     return reply

@@ -102,7 +102,8 @@ def test_a_state_that_was_saved_before_there_were_sorted_sets_loads(machine: Mac
 @pytest.mark.parametrize(
     ("record", "message"),
     [
-        ((b"k", 9, pack_args([b"a"])), "of kind 9"),
+        ((b"k", 10, pack_args([b"a"])), "of kind 10"),
+        ((b"k", 9, b"short"), "invalid time"),
         ((b"k", 1, pack_args([b"a"])), "of kind 1"),
         ((b"k", 2, b"\x05\x00"), "unsound value"),
         ((b"k", 3, b""), "unsound value"),

@@ -202,7 +202,7 @@ def test_copies_take_the_memory_that_they_need_after_a_restart(traced, kind, tex
     commands = [*filling(kind, "a", 2_000, 100), *(parsed(text.replace("#", name)) for name in "tuv")]
     (kv, state_bytes), (earlier, _) = built(commands), built(commands, version=8)
     check_loading(kv, state_bytes)
-    assert kv.digest() == earlier.digest()
+    assert built(commands, version=9)[0].digest() == earlier.digest()  # from version 11 on, a stream has a time too
 
 
 @pytest.mark.parametrize("call", ["'copy', 'a', key", "'set', key, a", "'mset', key, a"])
