@@ -41,6 +41,31 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         quick=True,
     ),
     Mutant(
+        name="a-time-that-goes-back",
+        story="a late renewal counts from its proposal, and not from the time of its key",
+        edits=(("epaxos.kv.keyspace.store", "max(self.now_ms, self.times.get(key, 0))", "self.now_ms"),),
+        pure=True,
+        invariant="key_time",
+        n=3,
+        load="timed",
+        quick=True,
+    ),
+    Mutant(
+        name="no-time-and-no-expiry",
+        story="before the clocks are known, a command finds a key that has expired",
+        edits=(
+            (
+                "epaxos.engine.batching.admission",
+                "not pass_.time_ms and self._may_find_expired(pass_, slice_)",
+                "False",
+            ),
+        ),
+        invariant="key_time",
+        n=3,
+        load="timed",
+        quick=True,
+    ),
+    Mutant(
         name="a-switch-that-passes-the-leases",
         story="a leaseholder answers a read under the old version, after a peer has answered under the new one",
         edits=(("epaxos.engine.leases.leased_keys", " or is_switch(batch)", ""),),

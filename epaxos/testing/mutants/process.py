@@ -91,8 +91,9 @@ def _play(task: dict[str, Any]) -> Play:
     from epaxos.testing.invariants import ALL, OUTSIDE
     from epaxos.testing.sim.loads.registry import LOADS
 
-    invariants = [kind for kind in ALL if kind.name == task["invariant"]] or (ALL if task["inside"] else OUTSIDE)
     play = LOADS[task["load"]]()
+    named = [kind for kind in play.invariants if kind.name == task["invariant"]]
+    invariants = named or (ALL if task["inside"] else OUTSIDE)
     # An invariant that does not suit the load's machine would fail without any mutant.
     return play._replace(invariants=[kind for kind in invariants if kind in play.invariants], changes=task["changes"])
 

@@ -69,7 +69,7 @@ class _Source:
         return b"%d" % self._number
 
 
-class _AnyReply(OnePart):
+class AnyReply(OnePart):
     """The `Model`, which judges nothing: replies depend on clocks."""
 
     def step(self, state: Hashable, part: Part) -> tuple[bytes, Hashable]:
@@ -127,4 +127,4 @@ def _step(state: Any, operation: Operation) -> tuple[bool, Any]:
 def lifetimes(make_machine: Callable[[], BatchMachine] = Kv) -> Play:
     """Return the machine, commands and invariants of this load, for one run."""
     of_any = tuple(kind for kind in OF_ANY_MACHINE if kind is not StrictlySerializable)
-    return Play(make_machine, _Source, _AnyReply(), (*of_any, GoneForGood), tells_clocks=True, name="lifetimes")
+    return Play(make_machine, _Source, AnyReply(), (*of_any, GoneForGood), tells_clocks=True, name="lifetimes")

@@ -6,7 +6,6 @@ A resource that refuses smaller tokens is then safe, however wrong the clocks ar
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable
 from random import Random
 from typing import Final
 
@@ -16,11 +15,12 @@ from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.fencing import TAKE
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
-from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
+from epaxos.testing.checkers.record import Call, Form, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.sim.forks import chance, log_between
+from epaxos.testing.sim.loads.expiry import AnyReply
 from epaxos.testing.sim.world import Play
 
 _LIFETIME_MS: Final = (1, 2_000)
@@ -61,14 +61,6 @@ class _Source:
         return Form(command, verb, (Part(_LOCK, verb, holder),), pure=False)
 
 
-class _AnyReply(OnePart):
-    """The `Model`, which judges nothing: replies depend on clocks."""
-
-    def step(self, state: Hashable, part: Part) -> tuple[bytes, Hashable]:
-        """As `Model.step`."""
-        raise NotImplementedError
-
-
 class TokensGrow(Invariant):
     """Who takes the lock later gets a larger token."""
 
@@ -94,4 +86,4 @@ def _returned(call: Call) -> int:
 def locks() -> Play:
     """Return the machine, commands and invariants of this load, for one run."""
     of_any = tuple(kind for kind in OF_ANY_MACHINE if kind is not StrictlySerializable)
-    return Play(Kv, _Source, _AnyReply(), (*of_any, TokensGrow), tells_clocks=True, name="locks")
+    return Play(Kv, _Source, AnyReply(), (*of_any, TokensGrow), tells_clocks=True, name="locks")

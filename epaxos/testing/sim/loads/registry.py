@@ -10,6 +10,7 @@ from epaxos.testing.sim.loads.expiry import lifetimes
 from epaxos.testing.sim.loads.locks import locks
 from epaxos.testing.sim.loads.own_machine import versions
 from epaxos.testing.sim.loads.plain_log import plain_log
+from epaxos.testing.sim.loads.timed import timed
 from epaxos.testing.sim.loads.watch import optimistic
 from epaxos.testing.sim.world import KV, Play
 
@@ -17,6 +18,7 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "keys": lambda: KV,
     "transactions": optimistic,
     "lifetimes": lifetimes,
+    "timed": timed,
     "locks": locks,
     "leases": lambda: KV._replace(name="leases", leases=True),
     "overload": lambda: KV._replace(name="overload", overloads=True),
@@ -25,7 +27,7 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "leased-versions": lambda: KV._replace(name="leased-versions", leases=True, hooks=Deploy),
 }
 """Name -> machine, commands and invariants of one run."""
-_USUAL: Final = (*6 * ("keys",), "leases", "transactions", "lifetimes", "locks", "keys", "keys", "lifetimes")
+_USUAL: Final = (*6 * ("keys",), "leases", "transactions", "lifetimes", "locks", "keys", "timed", "lifetimes")
 LOAD_MIX: Final = (*2 * _USUAL, "keys", "keys", "overload")
 """The loads of seeds in a row. Their number is a prime, so each load meets every protocol and size.
 
