@@ -143,7 +143,7 @@ def drawn(chart: Chart, kind: str, *, transparent: bool = False, inches: float =
         notes = ["Runs that were saturated or lost commands are left out"] * doubted
         if any(any(each.hollow) for each in chart.series):
             notes = ["A line ends, with a hollow point, where the machine's CPUs are saturated"]
-        axes.set_title("\n".join([textwrap.fill(chart.method, 70), *notes]), fontsize=9)
+        axes.set_title("\n".join([textwrap.fill(chart.method, int(13 * inches)), *notes]), fontsize=9)
         axes.set(xlabel=chart.x, ylabel=chart.y, ylim=(0, 1.06 * axes.get_ylim()[1]))
         axes.grid(axis="y", alpha=0.3)
         if axes.get_legend_handles_labels()[0]:

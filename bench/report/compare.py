@@ -110,7 +110,7 @@ def _regions(found: Findings) -> dict[str, str]:
 def _method(found: Findings, *fixed: str) -> str:
     """Return the line under the title of a chart, which must explain a copy of that chart too."""
     names = [_regions(found).get(site) for site in found.result["sites"]]
-    where = f"links between {', '.join(map(str, names))}" if all(names) else ""
+    where = f"links ({', '.join(map(str, names))})" if all(names) else ""
     return "; ".join(filter(None, (real_or_virtual(found.result, where) + _mode(found), *fixed)))
 
 

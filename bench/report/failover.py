@@ -57,7 +57,7 @@ def over_seeds(result: Result) -> Table:
             rows.append(
                 [
                     *(outage["site"] + role, name),
-                    *(median_and_worst(_longest(each, *column) for each in gaps) for column in _OVER_SEEDS.values()),
+                    *(median_and_worst(longest(each, *column) for each in gaps) for column in _OVER_SEEDS.values()),
                     str(sum(gap["unanswered"] for each in gaps for gap in each)),
                     str(sum(own)) if own else ABSENT,
                 ]
@@ -65,7 +65,8 @@ def over_seeds(result: Result) -> Table:
     return Table(["dead", "system", *_OVER_SEEDS, "failed:\nelsewhere", "failed:\nown clients"], rows, 2)
 
 
-def _longest(gaps: Sequence[Result], kind: str, name: str) -> int | None:
+def longest(gaps: Sequence[Result], kind: str, name: str) -> int | None:
+    """Return the highest value of a field among the gaps of a kind of key."""
     return max((gap[name] for gap in gaps if gap["kind"] == kind and gap.get(name) is not None), default=None)
 
 

@@ -65,4 +65,4 @@ def counts(runs: Sequence[Result]) -> str:
             needless[run["system"]] = needless.get(run["system"], 0) + metrics["elections"]
     text = f"Commands that failed or got no reply: {sum(run['unanswered'] for run in runs)}."
     elections = ", ".join(f"{system} {count}" for system, count in needless.items())
-    return text + f" Elections while the leader was not the victim: {elections}." * bool(needless)
+    return text + f" Elections under a healthy leader: {elections}." * bool(needless)

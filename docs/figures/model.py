@@ -30,18 +30,6 @@ def curve(result: Result) -> Pieces:
     yield f"{Findings(result).cells[0]['keys']}, for {load['seeds']} × {load['seconds']:g} s."
 
 
-def heaviest(result: Result) -> str:
-    """Return the sentence of the README about the highest rate that did not saturate the host."""
-    sound = [(ours, raft) for _, _, ours, raft in Findings(result).duels() if not doubts(ours) + doubts(raft)]
-    if not sound:
-        return "The model of a host for each replica saturated this machine."
-    ours, raft = sound[-1]
-    return (
-        f"In a model of a host for each replica, with slowed clocks, the median write at {ours['offered_per_s']:,.0f}"
-        f" commands/s and {ours['keys']} takes {_written(ours, 'p50')} ms, against Raft's {_written(raft, 'p50')}."
-    )
-
-
 def _pairs(results: Mapping[str, Result]) -> Iterator[tuple[Result, Result]]:
     """Yield the cell on real cores and that of the slow clock, for each rate."""
     return zip(Findings(results["check-pinned"]).cells, Findings(results["check-slow"]).cells, strict=True)
@@ -66,7 +54,7 @@ def check(results: Mapping[str, Result]) -> str:
         for pinned, slowed in _pairs(results)
     ]
     replicas = len(results["check-pinned"]["sites"])
-    figures = f"`check-pinned`, `check-slow`: {replicas} replicas on a real core each took {' and '.join(rates)}."
+    figures = f"As a check, {replicas} replicas on a real core each took {' and '.join(rates)}."
     if why := disagreement(results):
         return f"{figures} **The model fails this check**, which allows {100 * TOLERANCE:g} %: {why}."
     return figures

@@ -30,6 +30,8 @@ _FIVE: Final = "compare --protocols all --leaders best --conflicts 25 --reads 50
 _VIRTUAL: Final = "compare --backend virtual --jobs 2 --leaders best --seeds 3"
 _PAPER: Final = f"{_VIRTUAL} --protocols classic,epaxos --conflicts 100 --rates 1,2.5 --seconds 4 --matrix sosp13"
 _CHECK: Final = "compare --sites {cores} --protocols epaxos --conflicts 2 --rates 100,1000 --seconds 1 --seeds 3"
+_SHARED: Final = f"{_VIRTUAL} --conflicts none --zipf 0.99 --reads 50 --rates 10,100 --seconds 2 --connection"
+_LOSSY: Final = "--conflicts 2,100 --rate 1.6"
 _FEW: Final = "--rates 100,200 --clients 1 --seconds 1"
 _SMALL: Final = "--clients 1 --rate 4 --seconds 6 --seeds 2"
 
@@ -44,6 +46,7 @@ PARTS: Final = {
     "slow": Part(True, "compare --slow 5 --leaders best --conflicts 2 --rates 40,400,2000 --seconds 4 --seeds 3", _FEW),
     "check-pinned": Part(True, f"{_CHECK} --slow 1", _FEW),
     "check-slow": Part(True, f"{_CHECK} --slow 4", _FEW),
+    "loss": Part(True, f"compare --leaders best {_LOSSY} --seconds 25 --seeds 3 --links loss=1%", "--seconds 5"),
     "failover": Part(True, "failover --rate 40 --seconds 8 --seeds 3 --tuned", "--rate 5 --seeds 1"),
     "peers": Part(
         True,
@@ -57,7 +60,13 @@ PARTS: Final = {
     "growth": Part(True, "growth --commands 6000000", "--commands 1"),
     "protocols": Part(False, f"{_FIVE} --backend virtual --jobs 2", f"--protocols epaxos,raft {_SMALL}"),
     "leaders": Part(False, "compare --backend virtual --conflicts 0 --seconds 3 --seeds 3", _SMALL),
-    "conflicts": Part(False, f"{_VIRTUAL} --conflicts 0,2,10,25,50,100 --seconds 14", f"--conflicts 0,100 {_SMALL}"),
+    "conflicts": Part(
+        False,
+        f"{_VIRTUAL} --protocols classic,epaxos,raft --conflicts 0,2,10,25,50,100 --seconds 8",
+        f"--conflicts 0,25,100 {_SMALL}",
+    ),
+    "ordered": Part(False, f"{_SHARED} ordered", f"{_SMALL} --rates 4,8"),
+    "unordered": Part(False, f"{_SHARED} unordered", f"{_SMALL} --rates 4,8"),
     "ycsb": Part(False, f"{_VIRTUAL} --workload ycsb-a,ycsb-b,ycsb-c --seconds 14", f"--workload ycsb-a {_SMALL}"),
     "checkpoints": Part(False, "checkpoint --embedded --rate 20 --seconds 120", "--seconds 12"),
     "leases": Part(
@@ -83,8 +92,7 @@ PARTS: Final = {
     "paper5": Part(False, _PAPER, f"{_SMALL} --rates 4"),
     "links": Part(
         False,
-        f"{_VIRTUAL} --conflicts 2,100 --rate 1.6 --seconds 5"
-        " --links clean --links loss=0.1% --links loss=1% --links jitter=20ms --links 'CA-VA cut'",
+        f"{_VIRTUAL} {_LOSSY} --seconds 8 --links loss=0.1% --links loss=1% --links jitter=20ms --links 'CA-VA cut'",
         _SMALL,
     ),
     "burst": Part(
@@ -93,6 +101,8 @@ PARTS: Final = {
         _SMALL,
     ),
 }
+OPTIONAL: Final = {"loss"}
+"""The parts without which the pages can be written. Their figure then says how to measure them."""
 GROUPS: Final = {
     "real": [name for name, part in PARTS.items() if part.is_real],
     "virtual": [name for name, part in PARTS.items() if not part.is_real],

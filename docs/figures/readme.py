@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 from docs.figures.tables import Pieces, name_of, whole_ms
 from epaxos.bench.harness import etcd
-from epaxos.bench.report.charts import Chart, Series
+from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import by_site
 from epaxos.bench.report.findings import Findings, Table, doubts
 from epaxos.bench.report.plain import Result
 from epaxos.terminal.tables import ABSENT, ms
 
 _SYSTEMS: Final = ("epaxos", "raft", etcd.NAME)
-_REGIONS: Final = {"CA": "California", "VA": "Virginia", "IR": "Ireland", "OR": "Oregon", "JP": "Japan"}
 _BACKENDS: Final = {"netem": "`tc netem`", "tun": "the router in user space", "none": "delays inside the replicas"}
 
 
@@ -49,16 +49,8 @@ def chart(latency: Result) -> Chart:
     """Return the median write at each site, for the systems and the load of `headline`."""
     found = Findings(latency | {"cells": [cell for cell in latency["cells"] if cell["protocol"] in _SYSTEMS]})
     whole = by_site(found, next(iter(found.loads)))
-    series = [
-        Series(
-            name_of(cell["protocol"]) + (f", leader in {_REGIONS[cell['leader']]}" if cell["leader"] else ""),
-            [(_REGIONS[str(site)], value) for site, value in bars.points],
-            doubts=bars.doubts,
-        )
-        for cell, bars in zip(found.cells, whole.series, strict=True)
-    ]
     method = f"Real processes on shared cores and emulated links, {found.rates[0]:.0f} commands/s"
-    return Chart("Median latency of a write", method, "region of the client", "ms", series, "bars")
+    return replace(whole, title="Median latency of a write", method=method, x="region of the client", marks=None)
 
 
 def _latencies(found: Findings, kind: str, *figures: str) -> list[str]:

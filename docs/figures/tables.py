@@ -27,7 +27,7 @@ PAPER_MS: Final = {3: "125–139", 5: "304–319"}
 """Sites -> the range of their median execution latencies at 100 % conflicts, in section 7.2 of the EPaxos paper."""
 USUAL_LEADER: Final = "CA"
 """The page names this leader once, so a note names only another one."""
-_OUTCOMES: Final = {"faster": "wins", "tie": "tie", "undecided": "undecided", "slower": "loses", None: ABSENT}
+_DUEL_HEAD: Final = ["load", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
 
 Pieces = Iterator[str | Table]
 
@@ -72,13 +72,12 @@ def protocols(result: Result) -> Pieces:
 def duels(result: Result, loads: Collection[str] = ()) -> Pieces:
     """Yield a row for each kind of command under these workloads, or under all, with EPaxos compared with Raft."""
     found = Findings(result)
-    head = ["load", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
     rows = [
         [f"{load}, {kind}" if len(ours["kinds"]) > 1 else load, *_latency(ours, kind), *_latency(raft, kind)]
         for load, kind, ours, raft in found.duels()
         if load in loads or not loads
     ]
-    yield Table(head, rows, 1)
+    yield Table(_DUEL_HEAD, rows, 1)
     yield _offered(found)
 
 
@@ -105,26 +104,62 @@ def checkpoints(result: Result) -> Pieces:
     yield f"{options['rate_per_s']:g} commands/s at each site without conflicts, for {options['seconds']:g} s."
 
 
+def _both(cell: Result, kind: str = "writes") -> str:
+    return " / ".join(whole_ms(cell["kinds"][kind][name]) for name in FIGURES)
+
+
 def conflicts(result: Result) -> Pieces:
-    """Yield a row for EPaxos under each share of conflicts. Raft's equal rows are one row."""
+    """Yield a row for each share of conflicts, with both variants of EPaxos and their shares of the fast path."""
     found = Findings(result)
-    rows = [[f"EPaxos, {load}", *_latency(ours, kind)] for load, kind, ours, _ in found.duels()]
-    rafts = {load: tuple(_latency(raft, kind)) for load, kind, _, raft in found.duels()}
-    if len(figures := {*rafts.values()}) == 1:
-        rafts = {"any conflicts": figures.pop()}
-    yield Table(["writes", *FIGURES], [*rows, *([f"Raft, {load}", *each] for load, each in rafts.items())], 1)
+    rows = []
+    for load, cells in found.loads.items():
+        classic, ours, raft = cells
+        variants = [
+            text for cell in (ours, classic) for text in (_both(cell), f"{100 * cell['mean_fast_share']:.0f} %")
+        ]
+        rows.append([load.removesuffix(" conflicts"), *variants, _both(raft)])
+    yield Table(["conflicts", "EPaxos, p50 / p99", "fast path", "classic", "fast path", "Raft"], rows, 1)
     yield _offered(found)
+
+
+def connections(ordered: Result, unordered: Result) -> tuple[Table, str]:
+    """Return a row for each rate, with the writes of both protocols on both kinds of a shared connection."""
+    duels = ([duel[2:] for duel in Findings(each).duels() if duel[1] == "writes"] for each in (ordered, unordered))
+    rows = [
+        [f"{ours['offered_per_s'] / len(ours['sites']):,.0f}", *map(_both, (ours, free, raft, free_raft))]
+        for (ours, raft), (free, free_raft) in zip(*duels, strict=True)
+    ]
+    head = ["commands/s a site", "EPaxos, p50 / p99", "unordered", "Raft", "unordered"]
+    found = Findings(ordered)
+    workload = found.cells[0]["about"].partition(", values")[0]
+    return Table(head, rows, 0), f"The writes under {workload}. {_offered(found)}"
+
+
+def spread(result: Result) -> Pieces:
+    """Yield a row for each workload, with the lowest and the highest figure of a single run."""
+
+    def figures(cell: Result) -> list[str]:
+        if doubts(cell):
+            return _latency(cell, "writes")
+        writes = cell["kinds"]["writes"]
+        ranges = {name: f"{whole_ms(min(runs))}–{whole_ms(max(runs))}" for name, runs in writes["seeds"].items()}
+        return [f"{whole_ms(writes[name])} ({ranges[name]})" for name in FIGURES]
+
+    found = Findings(result)
+    rows = [[f"{load}, {ours['links']}", *figures(ours), *figures(raft)] for load, _, ours, raft in found.duels()]
+    yield Table(_DUEL_HEAD, rows, 1)
+    yield " ".join([_offered(found), "The brackets have the range of those runs.", *result["notes"]])
 
 
 def paper(results: Sequence[Result]) -> tuple[Table, str]:
     """Return a row for each number of sites and rate, with both variants of EPaxos and the paper's figures."""
 
-    def spread(cell: Result) -> str:
+    def by_sites(cell: Result) -> str:
         medians_us = cell["kinds"]["writes"]["sites"].values()
         return f"{whole_ms(min(medians_us))}–{whole_ms(max(medians_us))} ({whole_ms(cell['mean_p50_us'])})"
 
     rows = [
-        [str(sites), PAPER_MS[sites], f"{cells[0]['offered_per_s'] / sites:g}", *map(spread, cells)]
+        [str(sites), PAPER_MS[sites], f"{cells[0]['offered_per_s'] / sites:g}", *map(by_sites, cells)]
         for each in results
         for sites in [len(each["sites"])]
         for cells in Findings(each).loads.values()

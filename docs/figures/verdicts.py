@@ -6,30 +6,38 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from epaxos.bench.report.faults import WAITS, waits_by_victim
-from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, failures, verdict
+from docs.figures.faults import RAFTS, ROLES, WAITS, worst_waits
+from epaxos.bench.report.failover import label, longest
+from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, ends, failures, flaws, verdict
 from epaxos.bench.report.plain import Result
 
 _COLUMNS: Final[dict[Verdict, str]] = {
     "faster": "EPaxos wins at",
     "tie": "ties at",
-    "undecided": "is undecided at",
+    "undecided": "not significant",
     "slower": "loses at",
 }
 _FIGURES: Final = {"p50": "median", "p99": "p99"}
-_FAULTS: Final = {"death": "dies", "slow-disk": "has a slow disk"}
-_ROLES: Final = {
-    "leader, member": "The leader's site",
-    "follower, member": "A follower in the fixed quorum",
-    "follower, outsider": "A follower outside the fixed quorum",
+_FAULTS: Final = {"death": "dies", "freeze": "freezes", "slow-disk": "has a slow disk"}
+_SECTIONS: Final = {
+    **dict.fromkeys(("latency", "protocols", "leaders"), "five-protocols-and-etcd"),
+    **dict.fromkeys(("local", "leases"), "local-reads"),
+    **dict.fromkeys(("load", "slow"), "offered-load"),
+    **dict.fromkeys(("ordered", "unordered"), "a-shared-client"),
+    **dict.fromkeys(("links", "loss", "burst"), "lossy-networks"),
+    "conflicts": "conflicts",
+    "ycsb": "latency",
+    "disks": "cloud-disks",
+    "thirteen": "thirteen-sites",
 }
+"""The comparisons with Raft -> their section of the page."""
 LOSSY: Final = {
     "1 % loss, few conflicts": "2 % conflicts, loss=1%",
     "1 % loss, one key": "100 % conflicts, loss=1%",
     "Jitter, one key": "100 % conflicts, jitter=20ms",
     "A cut link of the leader": "2 % conflicts, CA-VA cut",
 }
-_RAFTS: Final = ("raft", "raft-tuned")
+_LOSS: Final = ", loss=1%"
 _LOADS: Final = {
     "one command": "one writer",
     "256 clients, one command each": "256 writers",
@@ -55,9 +63,10 @@ class Finding(NamedTuple):
 
 def table(results: Mapping[str, Result]) -> Table:
     """Return a row for each situation, with each figure in the column of its verdict."""
+    situations = [(title, section, list(findings)) for title, section, findings in _situations(results)]
+    shown = {each for _, _, found in situations for each in found}
     rows = []
-    for title, section, findings in _situations(results):
-        found = list(findings)
+    for title, section, found in [*situations, *_further_losses(results, shown)]:
         cells = [", ".join(each.text() for each in found if each.verdict == column) for column in _COLUMNS]
         rows.append([f"[{title}](#{section})", *cells])
     return Table(["situation", *_COLUMNS.values()], rows, 1 + len(_COLUMNS))
@@ -68,26 +77,52 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
     yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
     yield "Writes at the leader's site", "five-protocols-and-etcd", _at_the_leader(results["leaders"])
+    yield "The worst single site of any load", "latency", _single_sites(results)
+    yield "Tasks that share a default client", "a-shared-client", _duel(results["ordered"], "writes")
     yield "An embedded machine, with checkpoints", "checkpoints", _embedded(results["checkpoints"])
     yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
     yield "One key, three regions", "hot-keys", _hot(results["hot"], "gryff5:3", "hot")
     yield "One key, seven regions", "hot-keys", _hot(results["hot"], "gcp13:7", "hot")
+    yield "The highest load on dedicated hosts, modelled", "offered-load", _duel(results["slow"], "writes")
+    yield "The highest load on shared cores", "offered-load", _saturated(results["load"])
     yield "Thirteen voters", "thirteen-sites", _duel(results["thirteen"], "writes")
     yield "Local reads", "local-reads", _local_reads(results["local"], results["leases"])
     yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
     yield "Disks that stall, with conflicts", "cloud-disks", _duel(results["disks"], "writes")
     for title, load in LOSSY.items():
-        yield title, "lossy-networks", _duel(results["links"], "writes", load)
+        if "loss" in results and load.endswith(_LOSS):  # real TCP is the better witness
+            yield f"{title}, real TCP", "lossy-networks", _duel(results["loss"], "writes", load.removesuffix(_LOSS))
+        else:
+            yield title, "lossy-networks", _duel(results["links"], "writes", load)
     yield "A burst on narrow links", "lossy-networks", _duel(results["burst"], "writes")
     for load, fault in _FAULTS.items():
-        for role, victim in _ROLES.items():
-            yield f"{victim} {fault}", "faults", _longest_waits(results["faults"], load, role)
+        for role, site in ROLES.items():
+            found = list(_longest_waits(results["faults"], load, role))
+            if load != "freeze" or any(each.verdict == "slower" for each in found):  # otherwise it repeats a death
+                yield f"{site.capitalize()} {fault}", "faults", iter(found)
+    for outage, site in enumerate(("A follower", "The leader")):
+        yield f"{site} is killed, real", "faults", _killed(results["failover"], outage)
     yield "Writes on one host", "throughput", _throughput(results["peers"])
+
+
+def _duels(results: Mapping[str, Result]) -> Iterator[tuple[str, str, str, Result, Result]]:
+    """Yield (part, load, kind, the cell of EPaxos, that of Raft) of every comparison. `classic` is not among them."""
+    for part in (part for part in _SECTIONS if part in results):
+        yield from ((part, *duel) for duel in Findings(results[part]).duels() if duel[2]["protocol"] == "epaxos")
+
+
+def _further_losses(results: Mapping[str, Result], shown: set[Finding]) -> Iterator[tuple[str, str, list[Finding]]]:
+    """Yield a row for each load that Raft wins in a figure which is not yet `shown`. So no loss depends on a choice."""
+    for part, load, kind, _, _ in _duels(results):
+        found = list(_duel(results[part], kind, load))
+        if any(each.verdict == "slower" and each not in shown for each in found):
+            yield f"`{part}`: {kind}, {load}", _SECTIONS[part], found
 
 
 def _duel(result: Result, kind: str, load: str = "") -> Iterator[Finding]:
     """Yield the findings under one load of a comparison, by default under the last, which is its hardest."""
-    *_, (ours, raft) = (pair for under, each, *pair in Findings(result).duels() if each == kind and load in ("", under))
+    duels = (duel for duel in Findings(result).duels() if duel[2]["protocol"] == "epaxos")
+    *_, (ours, raft) = (pair for under, each, *pair in duels if each == kind and load in ("", under))
     if failures(ours) or failures(raft):
         mine, theirs = (max(1, each["kinds"][kind]["count"]) for each in (ours, raft))
         yield of_runs("commands answered", [1 / mine], [1 / theirs])
@@ -123,21 +158,52 @@ def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:
             yield of_runs(figure, [cell["epaxos"][metric]], [cell["raft"][metric]])
 
 
+def _saturated(result: Result) -> Iterator[Finding]:
+    """Yield the figures at the highest rate that was really offered. `verdict` refuses them, if the CPUs were full."""
+    sound = [cells for _, _, *cells in Findings(result).duels() if not any(map(flaws, cells))]
+    for name, figure in _FIGURES.items() if sound else ():
+        writes = [cell["kinds"]["writes"] for cell in sound[-1]]
+        if all(each[name] for each in writes):
+            ours, raft = (Estimate(each[name], *(ends(each, name) or [each[name]] * 2)) for each in writes)
+            yield Finding(figure, ours.value, raft.value, compare(ours, raft))
+
+
+def _single_sites(results: Mapping[str, Result]) -> Iterator[Finding]:
+    """Yield the median of the site at which Raft leads the most, although it does not lead over all sites."""
+    medians_us = [
+        (us, raft["kinds"][kind]["sites"][site])
+        for _, _, kind, ours, raft in _duels(results)
+        if verdict(ours, raft, kind, "p50") not in ("slower", None)
+        for site, us in ours["kinds"][kind]["sites"].items()
+    ]
+    # A local read takes less than a millisecond, and the ratio of two such times is noise.
+    known = [(us, raft_us) for us, raft_us in medians_us if min(us or 0, raft_us or 0) > 10_000]
+    us, raft_us = max(known, key=lambda pair: pair[0] / pair[1])
+    yield of_runs("median", [us], [raft_us])
+
+
 def _longest_waits(result: Result, load: str, role: str) -> Iterator[Finding]:
-    """Yield the longest waits under the worst victim of a role. Raft has the better of its two timeouts."""
     runs = [run for run in result["runs"] if (run["load"], run["role"]) == (load, role)]
-
-    def worst(system: str, metric: str) -> list[int]:
-        return max(waits_by_victim(runs, system, metric), key=median)
-
     for figure, metric in WAITS.items() if runs else ():
-        yield of_runs(figure, worst("epaxos", metric), min((worst(each, metric) for each in _RAFTS), key=median))
+        yield of_runs(figure, *worst_waits(runs, metric))
+
+
+def _killed(result: Result, outage: int) -> Iterator[Finding]:
+    """Yield the longest waits after a real `kill -9`. Raft has the better of its two timeouts."""
+    for figure, kind in {"hot key": "shared", "other keys": "other"}.items():
+        waits_us: dict[str, list[int]] = {}
+        for each in result["timelines"]:
+            waits_us.setdefault(label(each), []).append(longest(each["gaps"][outage], kind, "wait_us") or 0)
+        yield of_runs(figure, waits_us["epaxos"], min((waits_us[each] for each in RAFTS), key=median))
 
 
 def _throughput(result: Result) -> Iterator[Finding]:
+    """Yield the loads of `_LOADS`, and any other that Raft wins."""
     times = {(row["load"], row["system"]): [1 / run["per_s"] for run in row["runs"]] for row in result["rows"]}
-    for load, figure in _LOADS.items():
-        yield of_runs(figure, times[load, "epaxos"], times[load, "raft"])
+    for load in (load for load, system in times if system == "raft"):
+        found = of_runs(_LOADS.get(load, load), times[load, "epaxos"], times[load, "raft"])
+        if load in _LOADS or found.verdict == "slower":
+            yield found
 
 
 def of_runs(figure: str, ours: Sequence[float], raft: Sequence[float]) -> Finding:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from docs.figures import faults as published
 from epaxos.bench.experiments import contention
-from epaxos.bench.report import failover
+from epaxos.bench.report import failover, faults
 
 
 def run(victim, role, system, hot_ms, *, elections=0, unanswered=0):
@@ -18,12 +18,19 @@ def test_a_role_has_the_figures_of_its_worst_site_and_nothing_is_dropped():
     runs = [run("A", "leader", "raft", ms, elections=1) for ms in (900, 700, 800)]
     runs += [run("B", "follower", "raft", ms) for ms in (10, 20, 90)]
     runs += [run("C", "follower", "raft", ms, elections=2, unanswered=1) for ms in (30, 40, 50)]
-    table, words = published.faults({"runs": runs, "options": {"matrices": ["m"], "seeds": 3, "rate_per_s": 5}})
-    assert table.rows == [
-        ["dies silently", "leader (A)", "800 (900)", "–", "–"],
-        ["dies silently", "follower (B, C)", "40 (90)", "–", "–"],
+    assert faults.by_role(runs, "m").rows == [
+        ["death", "leader (A)", "800 (900)", "–", "–"],
+        ["death", "follower (B, C)", "40 (90)", "–", "–"],
     ]
-    assert "no reply: 3." in words and "not the victim: raft 6." in words
+    assert "no reply: 3." in faults.counts(runs) and "under a healthy leader: raft 6." in faults.counts(runs)
+
+
+def test_the_published_table_gives_each_system_its_worst_site_and_raft_its_better_timeout():
+    waits_ms = {"epaxos": (70, 50), "raft": (10, 40), "raft-tuned": (30, 20)}
+    role = "follower, outsider"
+    runs = [run(site, role, system, ms) for system in waits_ms for site, ms in zip("BC", waits_ms[system], strict=True)]
+    table, _ = published.faults({"runs": runs, "options": {"seeds": 1, "rate_per_s": 5}})
+    assert table.rows == [["dies silently", "another follower", "70 / 30", "–", "–"]]
 
 
 def test_a_p99_of_too_few_commands_at_any_site_is_marked():

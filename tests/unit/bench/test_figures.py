@@ -1,5 +1,6 @@
 """The published figures are those of the raw results, and `make figures` keeps doubtful ones out."""
 
+import copy
 import re
 import shlex
 
@@ -7,14 +8,15 @@ import pytest
 from click.testing import CliRunner
 
 from docs.figures import __main__ as program, pages, verdicts
-from docs.figures.parts import PARTS
+from docs.figures.parts import OPTIONAL, PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
 
 
 def test_the_pages_show_the_raw_results(repository):
     results = pages.read(repository)
-    assert {name: each["command"] for name, each in results.items()} == {name: p.command for name, p in PARTS.items()}
+    commands = {name: part.command for name, part in PARTS.items() if name in results or name not in OPTIONAL}
+    assert {name: each["command"] for name, each in results.items()} == commands
     for page in pages.PAGES:
         text = (repository / page).read_text()
         assert pages.filled(text, results) == text, "make figures ARGS=--render"
@@ -24,6 +26,34 @@ def test_the_pages_show_the_raw_results(repository):
 def test_all_figures_are_of_one_commit(repository):
     (commit,) = {each["provenance"]["commit"] for each in pages.read(repository).values()}
     assert not commit.endswith("+"), "the checkout had changes"
+
+
+def test_every_load_that_raft_wins_gets_a_row_of_verdicts(repository):
+    results = pages.read(repository)
+    compared = [name for name, each in results.items() if "raft" in {cell["protocol"] for cell in compare_cells(each)}]
+    assert {*compared} <= verdicts._SECTIONS.keys()
+    before = verdicts.table(results).rows
+    (cell,) = [
+        each for each in results["conflicts"]["cells"] if (each["protocol"], each["conflict"]) == ("epaxos", 0.1)
+    ]
+    cell["kinds"]["writes"] |= {"p99": 900_000, "p99_interval": [800_000, 950_000]}
+    ((title, *_, lost),) = [row for row in verdicts.table(results).rows if row not in before]
+    assert "writes, 10 % conflicts" in title and lost.startswith("p99 (")
+
+
+def compare_cells(result):
+    return result["cells"] if result["what"] == "compare" else []
+
+
+def test_the_figure_of_real_loss_has_the_range_of_its_runs_or_else_says_how_to_measure_it(repository):
+    results = pages.read(repository)
+    page = "<!-- figure verdicts -->\n<!-- end -->\n<!-- figure loss -->\n<!-- end -->"
+    results.pop("loss", None)
+    assert "`make figures ARGS=loss`" in pages.filled(page, results)
+    cells = copy.deepcopy([cell for cell in results["links"]["cells"] if cell["links"] == "loss=1%"])
+    cells[0]["kinds"]["writes"] |= {"p50": 120_000, "seeds": {"p50": [140_000, 110_000, 120_000], "p99": [1, 2, 3]}}
+    text = pages.filled(page, results | {"loss": results["links"] | {"cells": cells}})
+    assert "| 2 % conflicts, loss=1% | 120 (110–140) |" in text and "1 % loss, one key, real TCP" in text
 
 
 def test_the_sample_report_has_every_benchmark(repository):
