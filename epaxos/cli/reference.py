@@ -1,4 +1,4 @@
-"""The reference pages, generated from the code."""
+"""The pages that are generated from the code: the reference, and the pictures of scenarios."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ from epaxos.terminal.console import Commands
 
 _GENERATED: Final = "<!-- Written by `make docs` from the code; a test holds it to that. Edit the code instead. -->\n"
 _LONG_WORDS: Final = 8
+_ROOT: Final = Path(__file__).resolve().parents[2]
+_PICTURES: Final = "docs/explanation/pictures.md"
+_PICTURE: Final = re.compile(
+    r"(?P<mark><!-- picture (?P<diagram>\w+) (?P<scenario>\S+) -->\n).*?<!-- end -->", re.DOTALL
+)
 
 
 def config_page() -> str:
@@ -203,22 +208,34 @@ def scenarios_page() -> str:
     return "\n".join([*lines, "", f"Actions, by protocol: {'; '.join(actions)}.", ""])
 
 
+def pictures_page() -> str:
+    """`docs/explanation/pictures.md`. Its prose stays, and each picture is drawn again from its scenario."""
+    from epaxos.testing.scenarios import pictures
+
+    def drawn(found: re.Match[str]) -> str:
+        path = _ROOT / "tests" / "scenarios" / f"{found['scenario']}.txt"
+        diagram = getattr(pictures.draw(path.read_text(encoding="utf-8"), str(path)), found["diagram"])
+        return f"{found['mark']}{pictures.fenced(diagram)}\n<!-- end -->"
+
+    return _PICTURE.sub(drawn, (_ROOT / _PICTURES).read_text(encoding="utf-8"))
+
+
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "docs/reference/config.md": config_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/messages.md": messages_page,
     "docs/reference/redis.md": redis_page,
     "tests/scenarios/commands.md": scenarios_page,
+    _PICTURES: pictures_page,
 }
 """Path in the checkout -> its text."""
 
 
 def main() -> None:
     """Write the pages into the checkout: `python -m epaxos.cli.reference`."""
-    root = Path(__file__).resolve().parents[2]
     for name, page in PAGES.items():
-        (root / name).write_text(page(), encoding="utf-8")
-        click.echo(f"wrote {root / name}")
+        (_ROOT / name).write_text(page(), encoding="utf-8")
+        click.echo(f"wrote {_ROOT / name}")
 
 
 if __name__ == "__main__":

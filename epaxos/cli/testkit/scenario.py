@@ -1,4 +1,4 @@
-"""`epaxos scenario`: check that scenario files still tell what happens."""
+"""`epaxos scenario`: check that scenario files still tell what happens, or draw them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.testing.scenarios import pictures
 from epaxos.testing.scenarios.files import differences, rewritten
 
 
@@ -30,4 +31,15 @@ def rewrite(paths: Sequence[Path], console: Console) -> int:
             changed.append(str(path))
     lines = [f"rewrote {path}: read it before you keep it" for path in changed]
     console.result({"rewritten": changed}, "\n".join(lines) or "nothing to rewrite")
+    return EXIT_DONE
+
+
+def draw(paths: Sequence[Path], console: Console) -> int:
+    """Print what happens in each file as Markdown with Mermaid diagrams. Raises ScenarioError for an invalid file."""
+    drawn = {}
+    for number, path in enumerate(paths, start=1):
+        console.progress(f"drawing scenario {number} of {len(paths)}")
+        drawn[str(path)] = pictures.draw(path.read_text(encoding="utf-8"), str(path))
+    blocks = [block for path, picture in drawn.items() for block in (f"## {path}", *map(pictures.fenced, picture))]
+    console.result({path: picture._asdict() for path, picture in drawn.items()}, "\n\n".join(blocks))
     return EXIT_DONE

@@ -102,7 +102,8 @@ def _two_versions(narrator: Narrator) -> Iterator[str]:
             yield f"WRONG: {narrator.id(id_)} ran under {len(ran)} versions"
 
 
-def _conflict(narrator: Narrator, a: InstanceId, b: InstanceId) -> bool:
+def do_conflict(narrator: Narrator, a: InstanceId, b: InstanceId) -> bool:
+    """True if two decided ids are of one epoch, and their commands conflict."""
     (x, _), (y, _) = next(iter(narrator.cluster.decided[a])), next(iter(narrator.cluster.decided[b]))
     if a.epoch != b.epoch or not isinstance(x, Batch) or not isinstance(y, Batch):
         return False
@@ -129,7 +130,7 @@ def _unordered(narrator: Narrator) -> Iterator[str]:
                 if a.epoch != b.epoch or NOP in (x, y) or isinstance(x_order, int) or isinstance(y_order, int):
                     continue
                 is_ordered = depends(x_order, b, checkpoints[a.epoch]) or depends(y_order, a, checkpoints[a.epoch])
-                if not is_ordered and _conflict(narrator, a, b):
+                if not is_ordered and do_conflict(narrator, a, b):
                     yield f"WRONG: {narrator.id(a)} and {narrator.id(b)} conflict, and neither depends on the other"
 
 
@@ -138,5 +139,5 @@ def _two_orders(narrator: Narrator) -> Iterator[str]:
     places = {i: {id_: at for at, id_ in enumerate(_ran(narrator, i))} for i in range(narrator.cluster.n)}
     for a, b in combinations(sorted(narrator.cluster.decided), 2):
         orders = {at[a] < at[b] for at in places.values() if a in at and b in at}
-        if len(orders) > 1 and _conflict(narrator, a, b):
+        if len(orders) > 1 and do_conflict(narrator, a, b):
             yield f"WRONG: {narrator.id(a)} and {narrator.id(b)} ran in both orders"

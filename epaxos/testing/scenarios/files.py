@@ -17,14 +17,14 @@ the file says what should happen. The commands are in `commands.py`.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from difflib import unified_diff
 from pathlib import Path
 from typing import Final
 
+from epaxos.testing.scenarios import commands
 from epaxos.testing.scenarios.arguments import ScenarioError
-from epaxos.testing.scenarios.commands import act, begin
 from epaxos.testing.scenarios.narrator import Narrator
 
 SEPARATOR: Final = "----"
@@ -76,7 +76,9 @@ def _words(number: int, line: str) -> list[str]:
         raise ScenarioError(f"line {number}: {error}") from None
 
 
-def play(blocks: list[Block]) -> Iterator[list[str]]:
+def play(
+    blocks: list[Block], act: Callable[[Narrator, Sequence[str]], list[str]] = commands.act
+) -> Iterator[list[str]]:
     """Run the commands. Yields the output of each block. Raises ScenarioError with the line for an invalid command."""
     narrator: Narrator | None = None
     for block in blocks:
@@ -84,7 +86,7 @@ def play(blocks: list[Block]) -> Iterator[list[str]]:
         for number, words in block.commands:
             try:
                 if narrator is None:
-                    narrator = begin(words)
+                    narrator = commands.begin(words)
                 else:
                     lines += act(narrator, words)
             except ScenarioError as error:

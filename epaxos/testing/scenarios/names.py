@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import re
 import shlex
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any, Final
 
 from epaxos import messages
@@ -78,8 +78,8 @@ class Namer:
         parts = timer if isinstance(timer, tuple) and not isinstance(timer, InstanceId) else (timer,)
         return " ".join(self.id(part) if isinstance(part, InstanceId) else str(part) for part in parts)
 
-    def message(self, message: Message) -> str:
-        """Return the class of a message, its id and payload, and the fields without their neutral value."""
+    def message(self, message: Message, only: Container[str] | None = None) -> str:
+        """Return the class of a message, and all fields or `only` some. Those with their neutral value are left out."""
         words = [type(message).__name__]
         fields = {field.name: field for field in dataclasses.fields(message)}
         if {"epoch", "lane", "first", "last"} <= fields.keys():
@@ -89,7 +89,7 @@ class Namer:
                 del fields[name]
         for name, field in fields.items():
             value = getattr(message, name)
-            if value != field.default:
+            if value != field.default and (only is None or name in only):
                 words += self._field(name, field.metadata["kind"], value)
         return " ".join(words)
 

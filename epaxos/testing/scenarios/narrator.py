@@ -3,7 +3,7 @@ sent."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -40,6 +40,7 @@ class Mortal(ByHand):
         """(replica, reason), in order."""
         self.ran: dict[BatchNumber, dict[int, set[ReplicaId]]] = {}
         """For each batch: the machine versions under which it ran, and where. Replays count too."""
+        self.before_delivery: Callable[[InFlightMessage], None] = lambda flight: None
         super().__init__(n, **settings)
 
     def lend_machine(self, i: ReplicaId, incarnation: int, machine: BatchMachine) -> BatchMachine:
@@ -61,6 +62,11 @@ class Mortal(ByHand):
         except _FAULTS as error:
             self._stop(i, error)
             return Turn()
+
+    def deliver(self, flight: InFlightMessage, *, again: bool = False) -> None:
+        """As `ByHand.deliver`, after a call of `before_delivery`."""
+        self.before_delivery(flight)
+        super().deliver(flight, again=again)
 
     def restart(self, i: ReplicaId, *, alone: bool = False) -> Site:
         """As `ByHand.restart`. A replica that cannot read its disk stops."""
@@ -265,10 +271,10 @@ class Narrator:
         """Return the name of an id that has its epoch."""
         return self.words_of(id_.epoch).id(id_) + _at(id_.epoch)
 
-    def text(self, flight: InFlightMessage) -> str:
-        """Return a message in flight. That of a protocol has its epoch."""
+    def text(self, flight: InFlightMessage, only: Container[str] | None = None) -> str:
+        """Return a message in flight, with all fields or `only` some. That of a protocol has its epoch."""
         epoch = flight.epoch if flight.epoch and flight.message.code not in ENGINE_CODES else 0
-        return f"{self.words_of(epoch).message(flight.message)} {_at(epoch)}".rstrip()
+        return f"{self.words_of(epoch).message(flight.message, only)} {_at(epoch)}".rstrip()
 
     def messages(self, flights: Iterable[InFlightMessage], mark: str = "") -> Iterator[str]:
         """Yield messages as lines after `mark`. One message to several replicas is one line."""
