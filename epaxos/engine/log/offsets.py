@@ -152,9 +152,9 @@ class KeyReader:
         """Restart the count at `checkpoint`, if that is a later one. Raises ValueError if `position` was never reached.
 
         Say that `position` is the key's entry 50 after checkpoint 3, and the key has only 10 entries before checkpoint
-        4. The position is from another log, and those 10 were skipped. There is one exception: the checkpoint numbers
-        jump after 3, as they do after a restore. The position is then from before the restore. The consumer has had
-        those 10 entries, and the restore has lost the other 40.
+        4. The position is from another log, so this reader has passed over 10 entries that its consumer never had.
+        There is one exception: the checkpoint numbers jump after 3, as they do after a restore. The position is then
+        from before the restore. The consumer has had those 10 entries, and the restore has lost the other 40.
         """
         last = self._offset >> OFFSET_BITS
         if self._offset < self.position and last == self.position >> OFFSET_BITS < checkpoint < last + RESTORE_GAP:

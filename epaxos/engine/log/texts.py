@@ -115,7 +115,9 @@ class TextReader:
     def _truncated(self, error: LogTruncated, history: History, origin: Origin) -> LogTruncated:
         """Translate the error of the inner reader, whose positions are numbers, into an error with texts."""
         if self._start is not None and self._start.cluster != origin.cluster:
-            return self.refusal(origin)  # its proof cannot be checked, so earlier entries may be new as well
+            # The position is of another cluster, and the entries that could prove it are gone. So the consumer may not
+            # have had even the entries before that position.
+            return self.refusal(origin)
         if isinstance(self._reader, KeyReader) or error.cause == DAMAGED:
             return self._error(self._text_at(error.first, origin), error.cause)
         # After a fetch, the cursor `error.first` skips retained entries that the consumer may or may not have had.
