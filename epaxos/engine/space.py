@@ -43,6 +43,12 @@ class Space(Sleeper):
         self._reserve_bytes = reserve_bytes
         self.measured = FreeSpace(NEVER, NEVER, NEVER)
         """The free space, as the driver last reported it."""
+        self.spool_bytes = 0
+        """The size of the file through which the last `save` has passed. The first mark lies higher by so much.
+
+        That file cannot use the free pages of the database, whose own file never shrinks. If a pin let the database
+        grow until two reserves are left, no larger state could ever be saved again.
+        """
         self.is_tight = False
         """True if the replica retains nothing for others."""
         self.refusal: Rejected | None = None
@@ -56,7 +62,7 @@ class Space(Sleeper):
         """Place a new measurement on the scale."""
         self.measured = measured
         self._reserve_bytes = _reserve_of(measured, self._limit_bytes)
-        self.is_tight = measured.free_bytes < 2 * self._reserve_bytes
+        self.is_tight = measured.free_bytes < 2 * self._reserve_bytes + self.spool_bytes
         self.refusal = None
         if measured.free_bytes < self._reserve_bytes:
             self.refusal = Rejected("no_room", f"this replica takes no writes: {how_to_get_space(measured)}")

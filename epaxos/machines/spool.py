@@ -66,6 +66,11 @@ class Spool(MutableSequence[bytes]):
             self._file.flush()
             self._written, self._rest, self._rest_bytes = len(self), [], 0
 
+    @property
+    def file_bytes(self) -> int:
+        """The size of the chunks in the file."""
+        return sum(block.size_bytes for block in self._blocks)
+
     def finished(self) -> Sequence[bytes]:
         """Return the chunks: as a plain list, unless they needed the file."""
         return self if self._blocks else self._rest
