@@ -47,6 +47,21 @@ def test_the_lmdb_file_grows_to_its_size_limit_and_then_commits_fail(tmp_path: P
         assert list(dict(again.scan(b"", END_OF_KEYS))) == [b"%04d" % number for number in range(table.durable)]
 
 
+def test_free_pages_that_are_too_scattered_for_a_large_value_do_not_count_as_free_space(tmp_path):
+    keys = [b"%03d" % number for number in range(200)]
+    with opened(tmp_path, map_bytes=1 << 24) as (table, commit):
+        commit(dict.fromkeys(keys, bytes(20_000)))
+        full_bytes = table.free_space.map_bytes
+        commit(dict.fromkeys(keys[::2]))
+        for _ in range(2):
+            commit({b"other": b""})
+        assert table.free_space.map_bytes > full_bytes + 1_900_000
+        commit({b"large": bytes(500_000)})
+        assert table.free_space.map_bytes < full_bytes - 400_000
+        commit(dict.fromkeys(keys[1::2]))
+        assert table.free_space.map_bytes > full_bytes + 1_400_000, "pages that are freed later count"
+
+
 def test_a_large_lmdb_commit_grows_the_file_several_times_and_deleting_its_records_frees_the_space(
     tmp_path: Path,
 ) -> None:

@@ -196,6 +196,23 @@ def test_a_wal_on_a_full_disk_fails_with_advice_to_free_space(tmp_path: Path, ro
     store.close()
 
 
+def test_free_space_leaves_room_for_the_records_of_the_wal_but_not_for_a_large_batch_that_has_moved(tmp_path):
+    store = WalStore.open(tmp_path / "records", map_bytes=1 << 25, log_bytes=1 << 18)
+    try:
+        empty_bytes = store.free_space.map_bytes
+        assert empty_bytes <= (1 << 25) - (1 << 18)
+        store.write(write_batch(1, [(b"large", bytes(1 << 20))]))
+        settle(store)
+        assert store.free_space.map_bytes < empty_bytes - (3 << 20)
+        store.reclaim()
+        while store.used_bytes < 1 << 20 or store._stages.is_taking:
+            select.select([store], [], [])
+            store.acknowledge()
+        assert store.free_space.map_bytes > empty_bytes - (2 << 20)
+    finally:
+        store.close()
+
+
 def test_the_store_stalls_when_lmdb_reaches_its_size_limit_and_a_restart_has_all_acknowledged_writes(
     tmp_path: Path,
 ) -> None:
