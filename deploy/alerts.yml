@@ -172,7 +172,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full"
-          description: Free some space, or raise limits.map_bytes.
+          description: Run `epaxos health` for the remedy, while the next snapshot still fits.
 
       - alert: EpaxosMemoryLow
         expr: epaxos_memory_shortage == 1
