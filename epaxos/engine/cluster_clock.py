@@ -14,8 +14,7 @@ shows that by a jump. The peers' readings are discarded then, and their next pin
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 from epaxos.command import TIME_MAX
@@ -43,7 +42,8 @@ class ClusterClock:
     median.
     """
 
-    def __init__(self, n: int) -> None:
+    def __init__(self, n: int, distance_us: Callable[[PeerId], int] = lambda _: 0) -> None:
+        """`distance_us` gives the round trip to a peer, of which a reading has travelled half."""
         self._n = n
         self._majority = n // 2 + 1
         self._heard: set[PeerId] = set()
@@ -56,9 +56,7 @@ class ClusterClock:
         self._votes = True
         self._own_us: int | None = None
         """This replica's own offset at the last `look`, or None before the first."""
-        self._rtts_us: dict[PeerId, deque[int]] = defaultdict(lambda: deque(maxlen=8))
-        """The latest round-trip times to each peer. Several are kept, since one may have waited in a queue. Only a few
-        are kept, since routes change."""
+        self._distance_us = distance_us
         self._median_us: int | None = None
         """The offset that `in_cluster` applies, or None if it must be computed again."""
         self._agreed_us: int | None = None
@@ -92,13 +90,6 @@ class ClusterClock:
         self._median_us = None
         return 0 if is_first else self._received_offsets_us[peer] - known_us
 
-    def measured(self, peer: PeerId, rtt_us: int) -> None:
-        """Record a round-trip time to the peer.
-
-        The shortest recent round trip estimates how long the peer's clock readings take to arrive.
-        """
-        self._rtts_us[peer].append(rtt_us)
-
     def look(self, now: Now) -> None:
         """Read this replica's own offset, and discard all readings if it has jumped. Each turn begins with this."""
         own_us = now.wall_us - now.mono_us
@@ -117,7 +108,7 @@ class ClusterClock:
         """
         if self._median_us is None:
             own_us = now.wall_us - now.mono_us
-            theirs_us = [us + min(self._rtts_us[peer], default=0) // 2 for peer, us in self._offsets_us.items()]
+            theirs_us = [us + self._distance_us(peer) // 2 for peer, us in self._offsets_us.items()]
             offsets_us = sorted((own_us, *theirs_us))
             median_us = offsets_us[len(offsets_us) // 2]
             self._median_us = min(max(own_us, median_us - NOISE_US), median_us + NOISE_US)

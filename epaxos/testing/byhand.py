@@ -379,7 +379,7 @@ class ByHand:
         action(self.sites[i].protocol)
         # The effects leave with the protocol's next step. A round trip that it knows already tells it nothing else.
         peer = (i + 1) % self.n
-        self.turn(i, Rtt(peer=peer, rtt_us=self.sites[i].engine.peers.rtts_us.get(PeerId(peer), 0)))
+        self.turn(i, Rtt(peer=peer, rtt_us=self.sites[i].engine.peers.rtt_us(PeerId(peer))))
 
     def sync(self, i: ReplicaId, upto: int | None = None) -> None:
         """Sync the disk of site `i`, and tell its engine."""

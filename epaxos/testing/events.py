@@ -151,6 +151,9 @@ class Measure(NamedTuple):
     peer: ReplicaId
     rtt_us: int
     backlog_us: int = 0
+    """If this is 0, the meter of the link estimates the backlog from the counts of the outbox."""
+    sent_bytes: int = 0
+    queue_bytes: int = 0
 
 
 class Hear(NamedTuple):

@@ -102,7 +102,7 @@ class Sources:
         if peer in self._trials:
             self._trials[peer] = _Trial(now_us, self._trials[peer].length_us)
         else:
-            self._trials[peer] = _Trial(now_us, self._trial_us + 4 * self._peers.distance_us(peer, 0))
+            self._trials[peer] = _Trial(now_us, self._trial_us + 4 * self._peers.distance_us(peer))
 
     def received(self, peer: PeerId, size_bytes: int) -> None:
         """Count bytes of a peer whose trial has begun."""

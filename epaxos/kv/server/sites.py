@@ -157,7 +157,8 @@ class Sites:
 
     def _learn_distances(self) -> None:
         voters, me = self._peers, self._roster.me
-        self._rtts |= {name: peer.least_rtt_us // _RTT_STEP_US for name, peer in voters.items() if peer.least_rtt_us}
+        distances_us = {name: self._roster.distance_us(peer) for name, peer in voters.items()}
+        self._rtts |= {name: us // _RTT_STEP_US for name, us in distances_us.items() if us}
         nearest = sorted(voters.keys() & self._rtts.keys(), key=lambda name: (self._rtts[name], name))
         me.report = me.report._replace(nearest=tuple(nearest))
         for peer in self._roster.peers.values():

@@ -13,7 +13,7 @@ import abc
 from typing import Final
 
 from epaxos.ids import ReplicaId
-from epaxos.protocols.interface import SetTimer, Timer
+from epaxos.protocols.interface import Rtt, SetTimer, Timer
 from epaxos.protocols.leader.member import Member, Role
 from epaxos.protocols.leader.messages import TimeoutNow
 
@@ -78,9 +78,9 @@ class Election(abc.ABC):
         """Return the shortest timeout that would be drawn now. The longest is twice that."""
         return self.state.election_us() << min(self._failures, DOUBLINGS_MAX)
 
-    def on_rtt(self, peer: ReplicaId, rtt_us: int) -> None:
-        """Record a round trip to `peer`."""
-        self.state.on_rtt(peer, rtt_us)
+    def on_rtt(self, rtt: Rtt) -> None:
+        """Record a round trip."""
+        self.state.on_rtt(rtt)
         self._fit_timeout()
 
     def _fit_timeout(self) -> None:

@@ -169,7 +169,7 @@ class SlowLeader:
         self._slow_us = self._stalled_us = 0
         self._was_linked = leader not in state.unlinked
         # Timeouts follow the longest round trip. So hold back the slow leader's round trip until the election is over.
-        self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader])]
+        self.held = [Rtt(peer=leader, rtt_us=state.rtt_us[leader], distance_us=state.distance_us[leader])]
         state.forget_rtt(leader)
         self.elect.peer_down(leader)
         # Limit how long the leader is shunned. A second slow link would stretch the election timeout to minutes. If no

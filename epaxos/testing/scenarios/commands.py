@@ -13,7 +13,7 @@ from typing import Any, Final
 from epaxos.command import MAX_ENTRIES, READ, Command
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT, pack_switch
-from epaxos.engine.submission import NO_CLIENT, Backlog, Clock, Limits
+from epaxos.engine.submission import NO_CLIENT, Backlog, Clock, Limits, Pong
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.packing import pack_commands
@@ -316,9 +316,23 @@ def _link_up(narrator: Narrator, words: Words) -> Iterator[str]:
 def _rtt(narrator: Narrator, words: Words) -> Iterator[str]:
     links, us = words.links(), duration_us(words.take("a duration, such as 200ms"))
     backlog_us = duration_us(words.options["backlog"]) if "backlog" in words.options else 0
+    counts = [number(key, words.options.get(key, "0"), 0, 1 << 62) for key in ("sent", "queued")]
+    times = number("times", words.options.get("times", "1"), 1, 1_000)
+    if backlog_us and any(counts):
+        raise ScenarioError("`backlog` takes the place of the meter's estimate, so it excludes `sent` and `queued`")
     for site, peer in links:
-        rtt = Rtt(peer=peer, rtt_us=us, backlog_us=backlog_us)
-        yield from narrator.event(partial(narrator.cluster.turn, site, rtt))
+        pong = Rtt(peer=peer, rtt_us=us, backlog_us=backlog_us) if backlog_us else Pong(PeerId(peer), us, *counts)
+        yield from narrator.event(partial(narrator.cluster.turn, site, *[pong] * times))
+
+
+def _meter(narrator: Narrator, words: Words) -> Iterator[str]:
+    for site, peer in words.links():
+        link = narrator.cluster.sites[site].engine.peers.links.get(PeerId(peer))
+        if link is None:
+            raise ScenarioError(f"{LETTERS[site]} has measured no round trip to {LETTERS[peer]}")
+        seen = link.reading(peer)
+        times = f"distance {seen.distance_us / 1_000:g} ms, backlog {seen.backlog_us / 1_000:g} ms"
+        yield f"{LETTERS[site]} -> {LETTERS[peer]}  {times}, {'queued' if seen.is_queued else 'clear'}"
 
 
 def _hear(narrator: Narrator, words: Words) -> Iterator[str]:
@@ -552,9 +566,15 @@ VERBS: Final[dict[str, Verb]] = {
     "link-down": Verb(Usage("link-down FROM->TO", "FROM loses its link to TO, and suspects it"), _link_down),
     "link-up": Verb(Usage("link-up FROM->TO", "the link of FROM to TO comes up"), _link_up),
     "rtt": Verb(
-        Usage("rtt FROM->TO TIME [backlog=TIME]", "FROM measures this round trip to TO, and its backlog", ("backlog",)),
+        Usage(
+            "rtt FROM->TO TIME [times=N] [sent=N] [queued=N] [backlog=TIME]",
+            "FROM measures this round trip to TO; its meter estimates the backlog from the bytes `sent` since the last "
+            "ping and those `queued` in the outbox, unless `backlog` is given",
+            ("times", "sent", "queued", "backlog"),
+        ),
         _rtt,
     ),
+    "meter": Verb(Usage("meter FROM->TO", "what the pings of FROM show of its link to TO"), _meter),
     "hear": Verb(Usage("hear FROM->TO [sending]", "FROM gets a ping of TO, or parts of a long message"), _hear),
     "clock": Verb(
         Usage(

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from epaxos.engine.submission import Backlog, Damaged, Scrubbed
+from epaxos.engine.submission import Backlog, Damaged, Pong, Scrubbed
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
 from epaxos.execution.interface import Executor
-from epaxos.ids import ReplicaId
+from epaxos.ids import PeerId, ReplicaId
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
 from epaxos.protocols.interface import Heard, PeerDown, PeerUp, Receive, Rtt
@@ -115,6 +115,8 @@ def _input(event: _Told) -> Input:
             return PeerUp(peer=peer)
         case events.LinkDown(_, peer):
             return PeerDown(peer=peer)
+        case events.Measure(_, peer, rtt_us, 0, sent_bytes, queue_bytes):
+            return Pong(PeerId(peer), rtt_us, sent_bytes, queue_bytes)
         case events.Measure(_, peer, rtt_us, backlog_us):
             return Rtt(peer=peer, rtt_us=rtt_us, backlog_us=backlog_us)
         case events.Hear(_, peer, is_sending):

@@ -218,9 +218,10 @@ def _of_a_site(
             return f"link-up {site}->{LETTERS[peer]}"
         case LinkDown(_, peer):
             return f"link-down {site}->{LETTERS[peer]}"
-        case Measure(_, peer, rtt_us, backlog_us):
-            backlog = f" backlog={_time(backlog_us)}" if backlog_us else ""
-            return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}{backlog}"
+        case Measure(_, peer, rtt_us, backlog_us, sent_bytes, queue_bytes):
+            options = {"backlog": backlog_us and _time(backlog_us), "sent": sent_bytes, "queued": queue_bytes}
+            words = "".join(f" {name}={value}" for name, value in options.items() if value)
+            return f"rtt {site}->{LETTERS[peer]} {_time(rtt_us)}{words}"
         case Hear(_, peer, is_sending):
             return f"hear {site}->{LETTERS[peer]}{' sending' * is_sending}"
 

@@ -24,6 +24,7 @@ from epaxos.engine.submission import (
     GiveUpLeases,
     KeepResult,
     PeerEpoch,
+    Pong,
     PullFrom,
     SaveRecord,
     Scrubbed,
@@ -142,8 +143,8 @@ class EventTrace:
                 yield events.LinkUp(me, peer)
             case PeerDown(peer=peer):
                 yield events.LinkDown(me, peer)
-            case Rtt(peer=peer, rtt_us=rtt_us, backlog_us=backlog_us):
-                yield events.Measure(me, peer, rtt_us, backlog_us)
+            case Pong(peer, rtt_us, sent_bytes, queue_bytes):
+                yield events.Measure(me, peer, rtt_us, 0, sent_bytes, queue_bytes)
             case Heard(peer=peer, is_sending=is_sending):
                 yield events.Hear(me, peer, is_sending)
             case Damaged(key, is_incurable):
@@ -166,6 +167,7 @@ class EventTrace:
                 | Pin()
                 | Unpin()
                 | SaveRecord()
+                | Rtt()
             ):
                 raise NotImplementedError(f"seeds now send {item}: give it an event in testing/events.py")
             case _:

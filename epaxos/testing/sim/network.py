@@ -82,7 +82,7 @@ class Network:
             delay_us += int(delay_us * link.drift * now_us / self._swarm.fault_us)
         if size:
             rate = self.bytes_per_s
-            if 0 < self._queue_bytes < self.queued_us(source, target, now_us) * rate // _SECOND_US:
+            if 0 < self._queue_bytes < self.queued_bytes(source, target, now_us):
                 return ()
             self.sent_bytes[source, target] += size
             now_us, takes_us = max(now_us, link.idle_us), size * _SECOND_US // rate
@@ -109,6 +109,10 @@ class Network:
     def queued_us(self, source: ReplicaId, target: ReplicaId, now_us: int) -> int:
         """Return how long a message that is sent now waits for earlier ones."""
         return max(0, self._links[source][target].idle_us - now_us)
+
+    def queued_bytes(self, source: ReplicaId, target: ReplicaId, now_us: int) -> int:
+        """Return the bytes that a link has yet to send."""
+        return self.queued_us(source, target, now_us) * self.bytes_per_s // _SECOND_US
 
     def rtt_us(self, a: ReplicaId, b: ReplicaId) -> int:
         """Return the round trip between two replicas, without queueing."""

@@ -17,7 +17,7 @@ from epaxos import cbor
 from epaxos.cli import config_new
 from epaxos.config import Config
 from epaxos.engine.epochs.configuration import Configuration
-from epaxos.engine.submission import Clock
+from epaxos.engine.submission import Clock, Pong
 from epaxos.engine.turn import Input
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message, Part
@@ -33,7 +33,7 @@ from epaxos.peers.links import LinkLimits, Links
 from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import Roster
 from epaxos.protocols.epaxos.messages import Nack
-from epaxos.protocols.interface import PeerDown, PeerUp, Receive, Rtt
+from epaxos.protocols.interface import PeerDown, PeerUp, Receive
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.signal import Signal
 from epaxos.storage.directory import SCHEMA_VERSION
@@ -208,7 +208,7 @@ async def test_frames_leave_a_delay_after_they_were_queued_and_in_order(
         await settle()
     assert await va.messages(10) == [nack(number) for number in range(1, 11)]
     assert trio.current_time() - began == pytest.approx(0.030, abs=0.001)
-    [rtt] = await ca.until(Rtt)
+    [rtt] = await ca.until(Pong)
     assert rtt.peer == VA
     assert rtt.rtt_us == pytest.approx(72_000, abs=2_000)
     assert ca.links.status()["VA"]["rtt_us"] == rtt.rtt_us
@@ -287,7 +287,7 @@ async def test_a_quorum_needs_both_directions(
     for each in callers:
         nursery.start_soon(nodes[each].links.run)
     for each in callers:
-        await nodes[each].until(Rtt)
+        await nodes[each].until(Pong)
     assert [node.rollback_check.roster.has_quorum for node in nodes] == [len(callers) == 2] * 2
 
 
@@ -374,7 +374,7 @@ async def test_a_peer_is_not_blamed_for_silence_on_a_link_that_is_not_read(
     ca = Node(network, CA, inbox_messages=10)
     nursery.start_soon(ca.links.run)
     await ca.until(PeerUp)
-    await ca.until(Rtt, 2)
+    await ca.until(Pong, 2)
     much = 10 * encode_frame(nack(1))
     await (await call(network, VA, CA)).send_all(much)
     await settle()

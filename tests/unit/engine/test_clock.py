@@ -125,11 +125,10 @@ def test_a_peer_clock_reading_with_unknown_delay_changes_the_estimated_offset_as
 
 
 def test_the_time_given_to_the_protocol_corrects_each_peer_clock_reading_for_network_delay() -> None:
-    clock, now = ClusterClock(3), Now(0, 5_000_000)
-    for peer, rtt_us in ((1, 60_000), (2, 200_000)):
+    distances_us = {1: 60_000, 2: 200_000}
+    clock, now = ClusterClock(3, distances_us.get), Now(0, 5_000_000)
+    for peer, rtt_us in distances_us.items():
         clock.on_peer_clock(peer, 9_000_000 - rtt_us // 2)
-        clock.measured(peer, rtt_us)
-        clock.measured(peer, 3 * rtt_us)
     assert abs(clock.in_cluster(now, 3).cluster_us - 9_000_000) <= 2_000
     jumped = Now(0, 3_600_000_000)
     clock.look(now)

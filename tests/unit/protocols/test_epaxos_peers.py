@@ -6,8 +6,11 @@ from random import Random
 
 import pytest
 
+from epaxos.engine.epochs.link_meter import LinkMeter
+from epaxos.engine.submission import Pong
+from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.epaxos.peer_hints import Peers
-from epaxos.protocols.interface import PING_US
+from epaxos.protocols.interface import PING_US, Rtt
 
 MS = 1_000
 
@@ -17,12 +20,14 @@ class Link:
 
     def __init__(self, jitter_us: int) -> None:
         self.peers, self.now_us, self._jitter_us, self._rng = Peers(2, 100 * MS), 0, jitter_us, Random(1)
+        self._meter = LinkMeter(INTERNAL_LIMITS)
 
     def ping(self, queue_us: int = 0) -> bool:
         """Measure once, and return whether the link counts as clear."""
         rtt_us = 60 * MS + queue_us + sum(self._rng.randint(0, self._jitter_us) for _ in range(2))
         self.now_us += PING_US + rtt_us
-        self.peers.measured(1, rtt_us, self.now_us)
+        self._meter.on_pong(Pong(1, rtt_us))
+        self.peers.measured(self._meter.reading(1), self.now_us)
         return self.peers.is_clear(1, self.now_us)
 
 
@@ -40,13 +45,19 @@ def test_lasting_congestion_of_a_link_does_not_become_its_baseline_round_trip() 
     assert not any(link.ping((1 + number % 4) * 500 * MS) for number in range(200))
 
 
+def reading(peer, backlog_us=0):
+    """Return what the meter shows of a link of 60 ms, whose last ping had this backlog."""
+    rtt_us = 60 * MS + backlog_us
+    return Rtt(peer=peer, rtt_us=rtt_us, backlog_us=backlog_us, distance_us=60 * MS, least_us=60 * MS)
+
+
 def five_with_backlogs(*peers: int) -> Peers:
     """Return the hints of replica 0. All links have 60 ms, and the last pings to `peers` had a backlog of 9 s."""
     hints = Peers(5, 100 * MS)
     for peer in range(1, 5):
-        hints.measured(peer, 60 * MS, 0)
+        hints.measured(reading(peer), 0)
     for peer in peers:
-        hints.measured(peer, 9_060 * MS, 0, backlog_us=9_000 * MS)
+        hints.measured(reading(peer, 9_000 * MS), 0)
     return hints
 
 
@@ -58,7 +69,7 @@ def test_only_a_minority_is_left_behind_and_broken_links_count_towards_it() -> N
     assert not hints.left_behind
     hints.link_up(3)
     assert hints.left_behind == {1, 2}
-    hints.measured(1, 60 * MS, 0)
+    hints.measured(reading(1), 0)
     assert hints.left_behind == {2}
 
 

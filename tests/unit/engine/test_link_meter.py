@@ -1,0 +1,42 @@
+"""The meter of a link on long series of pings. The scenarios `the-meter-sees-…` have a case for each of its rules."""
+
+from __future__ import annotations
+
+from epaxos.engine.epochs.link_meter import LinkMeter
+from epaxos.engine.submission import Pong
+from epaxos.limits import INTERNAL_LIMITS
+from epaxos.protocols.interface import PeerDown
+from epaxos.testing.byhand import ByHand
+
+
+def backlogs_ms(rtts_ms):
+    """Ping an idle link of 100 ms, and then a loaded one with these round trips. Return the backlog of each."""
+    meter, found = LinkMeter(INTERNAL_LIMITS), []
+    meter.on_pong(Pong(1, 100_000))
+    for rtt_ms in rtts_ms:
+        meter.on_pong(Pong(1, rtt_ms * 1_000, sent_bytes=200_000))
+        found.append(meter.backlog_us // 1_000)
+    return found
+
+
+def test_round_trips_that_grow_and_shrink_under_load_are_a_backlog_before_the_outbox_fills():
+    rtts_ms = [*range(700, 3_000, 200), 1_000]
+    assert backlogs_ms(rtts_ms) == [each - 100 for each in rtts_ms]
+
+
+def test_queue_that_grows_by_a_hundredth_with_each_ping_is_a_backlog():
+    rtts_ms = [int(100 * 1.01**step) for step in range(400)]
+    assert backlogs_ms(rtts_ms)[200:] == [each - 100 for each in rtts_ms[200:]]
+
+
+def test_voters_stay_near_under_load_until_their_links_break():
+    cluster = ByHand(3)
+    rounds = cluster.sites[0].engine.admission.rounds
+    cluster.turn(0, Pong(1, 200), *[Pong(1, 20_000)] * 100)
+    assert rounds.is_near
+    cluster.turn(0, Pong(2, 70_000))
+    assert not rounds.is_near
+    cluster.turn(0, PeerDown(peer=2))
+    assert rounds.is_near
+    cluster.turn(0, PeerDown(peer=1))
+    assert not rounds.is_near
