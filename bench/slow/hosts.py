@@ -20,8 +20,8 @@ import trio
 
 from epaxos.bench.harness import processors
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
+from epaxos.bench.harness.wan import open_wan
 from epaxos.bench.report.findings import BUSY_MAX
-from epaxos.bench.slow.relay import open_relay
 from epaxos.errors import ConfigError
 from epaxos.runtime import system
 from epaxos.runtime.unix import os
@@ -98,8 +98,8 @@ class Hosts:
         if self.library is not None:
             spec = replace(spec, program=("env", f"LD_PRELOAD={self.library}", *spec.program))
         async with (
-            open_relay(matrix, self.factor) as relay,
-            local_cluster(replace(spec, emulate=None, wan=relay)) as cluster,
+            open_wan(matrix, mbit_per_s=math.inf, slow=self.factor) as wan,
+            local_cluster(replace(spec, emulate=None, wan=wan)) as cluster,
         ):
             if self.factor == 1:
                 for name, core in zip(spec.names, processors.allowed(), strict=False):

@@ -28,7 +28,7 @@ async def for_each(items, function, *arguments):
 
 
 class Cluster:
-    def __init__(self, spec, folder, history, nursery, rng):
+    def __init__(self, spec, folder, history, nursery, wan, rng):
         self.folder, self.nursery, self.planted = folder, nursery, spec.planted
         self._seed, self._history, self._began_s = spec.seed, history, trio.current_time()
         self.source = spec.source
@@ -41,7 +41,7 @@ class Cluster:
         if self.version and self.limits:  # a site that was away has to fetch a snapshot
             self.limits |= {"log_bytes": 0, "away_bytes": 0}
         self.runtimes = itertools.cycle(rng.sample(["trio", "asyncio", "threads"], 3))
-        self.network, self.sites, self.tickets = Network(nursery, rng), {}, itertools.count(1)
+        self.network, self.sites, self.tickets = Network(wan, rng), {}, itertools.count(1)
         self.ledger, self.counts, self.slow_bursts = Ledger(), Counter(), []
         self.takes_clients = False
 
@@ -59,7 +59,7 @@ class Cluster:
 
     async def add(self, name, addresses=None, **options):
         """Return a site with an empty disk, by default on a new host. It takes the place of any site of that name."""
-        self.sites[name] = Site(self, name, addresses or await self.network.new_host(name), **options)
+        self.sites[name] = Site(self, name, addresses or self.network.new_host(name), **options)
         return self.sites[name]
 
     def write_file(self, name):

@@ -46,9 +46,9 @@ async def cut_link(cluster, rng, site, seconds):
 
 async def close_connections(cluster, rng, site, seconds):
     for _ in range(2 * seconds):
-        for connection in cluster.network.connections:
+        for connection in cluster.network.wan.connections():
             if rng.random() < 0.3:
-                connection.cancel()
+                cluster.network.wan.close(connection)
         await trio.sleep(0.5)
 
 

@@ -1,19 +1,15 @@
-"""The links between the regions, as relays of `bench/harness/wan.py`.
+"""The links between the regions, in the relay of `bench/harness/wan`.
 
-Replicas tell each other their addresses, so a relay for each pair of sites could be bypassed. Here each host has one
-relay, which is its public address. The relay chooses the link by the caller's source address.
+Replicas tell each other their addresses, so a route for each pair of sites could be bypassed. Here each host has one
+route, which is its public address. The relay chooses the link by the caller's source address.
 """
 
 import itertools
-import socket
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from typing import NamedTuple
 
-import trio
-
 from epaxos.bench.harness.ports import free_ports
-from epaxos.bench.harness.wan import BUFFER_BYTES, HOST, Link, relay
+from epaxos.bench.harness.wan.relay import HOST
 
 VOTERS = ("CA", "VA", "IR", "OR", "JP")
 READER = "SG"
@@ -31,30 +27,19 @@ class Addresses(NamedTuple):
 
 
 class Network:
-    def __init__(self, nursery, rng):
-        self._nursery = nursery
-        self.links = {}
+    def __init__(self, wan, rng):
+        self.wan = wan
+        self.links = wan.links
         """(from, to) -> the link. A region has a link to itself, for a host and its replacement."""
-        self.connections = set()
-        """The cancel scope of each open connection."""
         for pair in itertools.combinations_with_replacement(SOURCE_HOSTS, 2):
             delay_s = rng.uniform(0.01, 0.11)
-            self.links |= {each: Link(delay_s, WIDE_MBIT_PER_S) for each in (pair, pair[::-1])}
+            for source, target in (pair, pair[::-1]):
+                wan.add_link(source, target, delay_s, WIDE_MBIT_PER_S)
 
-    async def new_host(self, region):
-        public, private, _ = ports = free_ports(3)
-        (listener,) = await trio.open_tcp_listeners(public, host=HOST)
-        listener.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES // 4)  # as in `Wan.route`
-        await self._nursery.start(trio.serve_listeners, partial(self._carry, region, private), [listener])
-        return Addresses(*(f"{HOST}:{port}" for port in ports))
-
-    async def _carry(self, target, port, caller):
-        with trio.CancelScope() as scope, suppress(OSError):
-            self.connections.add(scope)
-            for source, host in SOURCE_HOSTS.items():
-                if host == caller.socket.getpeername()[0]:
-                    await relay(self.links[source, target], self.links[target, source], port, caller)
-        self.connections.remove(scope)
+    def new_host(self, region):
+        private, client = free_ports(2)
+        public = self.wan.route_by_address({host: source for source, host in SOURCE_HOSTS.items()}, region, private)
+        return Addresses(*(f"{HOST}:{port}" for port in (public, private, client)))
 
     @contextmanager
     def narrowed(self):

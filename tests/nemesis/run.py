@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import trio
 
+from epaxos.bench.harness.wan import open_relay
 from tests.compat.releases import ROOT
 from tests.nemesis.clients import load_of
 from tests.nemesis.cluster import Cluster
@@ -47,8 +48,8 @@ def run(spec, parent=None):
 
 async def _run(spec, folder, history):
     rng = random.Random(spec.seed)
-    async with trio.open_nursery() as nursery:
-        cluster = Cluster(spec, folder, history, nursery, rng)
+    async with open_relay() as wan, trio.open_nursery() as nursery:
+        cluster = Cluster(spec, folder, history, nursery, wan, rng)
         cluster.say(f"{'a machine' if cluster.version else 'a plain log'} with limits {cluster.limits}, in {folder}")
         await Step(cluster, rng).run("bootstrap")
         for client, *arguments in load_of(cluster):

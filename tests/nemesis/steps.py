@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import trio
 
-from epaxos.bench.harness.wan import BYTES_PER_MBIT
+from epaxos.bench.harness.wan.relay import BYTES_PER_MBIT
 from tests.compat.releases import ROOT
 from tests.nemesis import clients
 from tests.nemesis.cluster import for_each

@@ -6,15 +6,12 @@ import sys
 import time
 
 import pytest
-import trio
 
 from epaxos.bench.__main__ import bench
 from epaxos.bench.harness import processors
 from epaxos.bench.slow import hosts
-from epaxos.bench.slow.relay import open_relay
 from epaxos.errors import ConfigError
 from epaxos.runtime import system
-from epaxos.topology import Matrix
 
 pytestmark = pytest.mark.skipif(not system.IS_LINUX, reason="needs Linux")
 
@@ -127,26 +124,3 @@ def test_a_library_that_cannot_be_preloaded_is_refused(monkeypatch, tmp_path):
     with pytest.raises(ConfigError, match="TMPDIR"), hosts.open_hosts(2, replicas=1):
         pass
     assert not list(folder.iterdir())
-
-
-async def echoed(data):
-    async def echo(stream):
-        async with stream:
-            for piece in [piece async for piece in stream]:
-                await stream.send_all(piece)
-
-    matrix = Matrix(name="near", sites=("A", "B"), rtt_us=((0, 2_000), (2_000, 0)))
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    async with listener, open_relay(matrix, 2) as relay:
-        port = await relay.route("A", "B", listener.socket.getsockname()[1])
-        async with await trio.open_tcp_stream("127.0.0.1", port) as caller, trio.open_nursery() as nursery:
-            await caller.send_all(data)  # nobody reads yet, so the relay must hold what the kernel does not take
-            await caller.send_eof()
-            nursery.start_soon(echo, await listener.accept())
-            return b"".join([piece async for piece in caller])
-
-
-@pytest.mark.slow
-def test_the_relay_delivers_all_bytes_in_order_and_then_the_end():
-    data = b"".join(number.to_bytes(4) * 1_000 for number in range(4_000))
-    assert trio.run(echoed, data) == data
