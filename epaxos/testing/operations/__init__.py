@@ -13,6 +13,7 @@ A seed draws a cluster, its features and a few steps. Everything runs in one thr
 | `neighbours` | clients and links that misbehave at one site |
 | `embedded/` | the second load: programs around `open_replica`, with an operator and users of their own |
 | `bootstraps/` | the third load: late sites and unmounted volumes, which may bootstrap a second cluster |
+| `store/` | the fourth load: clients of the store, under faults that overlap |
 | `first_write` | the check of the first write after each start of an embedded replica |
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |
 """

@@ -33,7 +33,7 @@ async def finish(world: World) -> None:
     await faults.repair(world)
     await faults.undo_where_advised(world)
     await world.must(world.server, "a repaired cluster does not serve")
-    await world.must(partial(_is_settled, world), "a repaired cluster cannot be settled")
+    await world.must(partial(is_settled, world), "a repaired cluster cannot be settled")
     for host in cluster.voters:
         await world.must(partial(_has_all, world, host), f"a voter of a repaired cluster does not serve: {host}")
     world.is_calm = True
@@ -65,7 +65,8 @@ async def _must_agree(world: World) -> None:
         await trio.sleep(0.3)
 
 
-async def _is_settled(world: World) -> bool:
+async def is_settled(world: World) -> bool:
+    """Decide a pending change, and tell the model. Return False if that has failed."""
     command = await world.run("members", "--settle")
     if command.code == EXIT_DONE:
         world.cluster.confirm(command.result)

@@ -118,7 +118,7 @@ async def settle(world: World) -> None:
 async def add_read_replica(world: World) -> None:
     """Start a read replica, which the operator's file may declare."""
     if not any("--read-replica" in host.flags for host in world.cluster.hosts):
-        host = _set_up(world, "", "--read-replica")
+        host = set_up(world, "", "--read-replica")
         host.is_declared = world.rng.random() < 0.5
         world.list_hosts()
         world.start(host)
@@ -140,7 +140,8 @@ async def distribute_file(world: World) -> None:
         target.write_text(printed.result)
 
 
-def _set_up(world: World, name: str, flag: str) -> Host:
+def set_up(world: World, name: str, flag: str) -> Host:
+    """Return a new host of the cluster, whose replica will start with this flag."""
     cluster, host = world.cluster, world.new_host(name)
     host.flags = (flag,)
     host.file.write_text(world.config([*cluster.listed, host], cluster.id))
@@ -150,7 +151,7 @@ def _set_up(world: World, name: str, flag: str) -> Host:
 
 def _start_learner(world: World, name: str = "") -> Host:
     """Start a learner on a new host, which is sometimes unhealthy."""
-    host = _set_up(world, name, "--join")
+    host = set_up(world, name, "--join")
     if world.rng.random() < 0.3:
         world.rng.choice([*faults.FAULTS, _take_client_port, _forget_password])(world, host)
     world.start(host)
@@ -187,7 +188,7 @@ async def _change(
         follows = partial(cluster.ledger.append, client, "a client of the whole cluster")
         has_client = is_due and await follows()
         wait = _DUE_WAIT if is_due and learners else ()
-        command = await _command(world, plan, (*words, *wait), has_accident=has_accident)
+        command = await carry_out(world, plan, (*words, *wait), has_accident=has_accident)
         if is_due and command.code != EXIT_DONE:
             raise Violation(f"a healthy cluster does not make a valid change: {plan}: {command.last_words}")
         if served:
@@ -198,7 +199,7 @@ async def _change(
             await world.must(follows, f"a client has lost its cluster: after {plan}")
 
 
-async def _command(world: World, plan: Plan, words: Sequence[object], *, has_accident: bool) -> Process:
+async def carry_out(world: World, plan: Plan, words: Sequence[object], *, has_accident: bool = False) -> Process:
     """Run the command, and tell the model its outcome."""
     commands: list[Process] = []
     with accident(world, commands) if has_accident else nullcontext():
@@ -212,7 +213,7 @@ async def _command(world: World, plan: Plan, words: Sequence[object], *, has_acc
         world.cluster.changed(plan, is_certain=False)
         await trio.sleep(1)
         if plan != Plan() and world.rng.random() < 0.5:  # the remedy that the message names
-            await _command(world, Plan(), ["members", "--settle"], has_accident=False)
+            await carry_out(world, Plan(), ["members", "--settle"])
     return command
 
 

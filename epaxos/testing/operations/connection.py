@@ -54,6 +54,11 @@ class Socket(VirtualStream, Transport):
         """The endpoint that it carries, until the connection ends."""
         return self._carried and self._carried[1]
 
+    @property
+    def is_backed_up(self) -> bool:
+        """True while it sends output that its endpoint gave it before the window was full."""
+        return bool(self._unsent)
+
     def setsockopt(self, level: int, option: int, value: int) -> None:
         """As that of a socket. No option has an effect."""
 

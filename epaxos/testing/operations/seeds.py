@@ -34,6 +34,8 @@ from epaxos.testing.operations.commands import Program
 from epaxos.testing.operations.embedded.life import Life
 from epaxos.testing.operations.embedded.steps import play as play_embedded
 from epaxos.testing.operations.ledger import Violation
+from epaxos.testing.operations.store import sites as store_sites
+from epaxos.testing.operations.store.steps import play as play_store
 from epaxos.testing.operations.system import virtual_system
 from epaxos.testing.operations.world import Feature, World
 from epaxos.testing.sim.workers import as_ready
@@ -232,5 +234,6 @@ LOADS: Final[dict[str, tuple[type[World], Callable[[Any, Result], Awaitable[None
     "keys": (World, _play),
     "embedded": (Life, lambda life, result: play_embedded(life, result.steps)),
     "bootstraps": (Sites, lambda sites, result: play_bootstraps(sites, result.steps)),
+    "store": (store_sites.Sites, lambda sites, result: play_store(sites, result.steps)),
 }
 """The world of each load, and the function that plays a seed in it."""

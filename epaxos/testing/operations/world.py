@@ -101,7 +101,9 @@ class World:
         self.is_calm = False
         """True at the end: no accident is injected, and the clients rest."""
         self._has_listen = rng.random() < 0.3
-        self._limits = f"request_timeout_ms = {TIMEOUT_S * 1_000}\ncheckpoint_bytes = 65536\n"
+        self.request_timeout_ms = TIMEOUT_S * 1_000
+        """That of new files."""
+        self._limits = "checkpoint_bytes = 65536\n"
         self._limits += "retry_ms = 200\n"  # fewer heartbeats make a seed cheaper
         self.retains_log = rng.choice([True, False])
         """False if new files retain no log, so that a replica that lags by one checkpoint must fetch a snapshot."""
@@ -150,7 +152,8 @@ class World:
         text = f'cluster = "shop"\nprotocol = "{self.protocol}"\n'
         text += f'cluster_id = "{cluster_id}"\n' if cluster_id else ""
         text += f'password = "{PASSWORD}"\n' if self.has_password and has_password else ""
-        text += f"[limits]\n{self._limits}" + "log_bytes = 0\naway_bytes = 0\n" * (not self.retains_log)
+        text += f"[limits]\nrequest_timeout_ms = {self.request_timeout_ms}\n{self._limits}"
+        text += "log_bytes = 0\naway_bytes = 0\n" * (not self.retains_log)
         for host in {host.name: host for host in hosts}.values():
             text += f'[[replica]]\nname = "{host.name}"\npeer = "{host.peer}"\nclient = "{host.client}"\n'
             text += "read_replica = true\n" if host.is_declared else ""
