@@ -1,8 +1,8 @@
 """The time that new batches carry, and the commands that must not run without one.
 
 `ClusterClock` knows the cluster time once it has the readings of a majority. Until then batches carry time 0, at which
-no key has expired. Commands that set or read a time always wait for it (`Admission._needs_time`). Other commands cannot
-simply wait too: a follower that reaches only its leader may never get enough readings, and must still serve them.
+no key has expired. Commands that set or read a time always wait for it (`Admission._awaiting_time`). Other commands
+cannot all wait too: a follower that reaches only its leader may never get enough readings, and must still serve them.
 """
 
 from __future__ import annotations
@@ -63,11 +63,12 @@ class BatchTime:
         return self.time_ms() or min(max(self._out.now.wall_us // 1000, self._applier.newest_ms), TIME_MAX)
 
     def finds_expired(self, packed: bytes) -> bool:
-        """True if the local clock says that one of these commands could find an expired key in this replica's state.
+        """True if one of these commands could find an expired key in this replica's state, by the clocks known so far.
 
-        That clock removes no key. Such a command waits until the time is known, or another replica has removed the key.
+        That is the local clock, or in a dispute the faster clock. Neither removes a key. Such a command waits until the
+        time is known, or another replica has removed the key.
         """
-        return self._machine.finds_expired(packed, self.local_ms())
+        return self._machine.finds_expired(packed, max(self.local_ms(), self._clock.time_ms_max(self._out.now)))
 
     def may_lack_ttls(self, submitted_us: int) -> bool:
         """True until the state has every write that was acknowledged before `submitted_us`. Ask again while it is.

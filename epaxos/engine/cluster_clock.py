@@ -142,10 +142,15 @@ class ClusterClock:
         tell that from a brief power cut after which B's clock is two hours ahead, so they use A's time. When C starts,
         it confirms B's clock, and the time jumps two hours ahead. A TTL of an hour that began before would end at once.
         """
-        if len(self._offsets_us) + self._votes >= self._n or (middle := self._middle(now)) is None:
+        if len(self._offsets_us) + self._votes >= self._n:
             return False
         is_one_unheard = sum(peer in self._voters for peer in self._heard) + self._votes < self._n
-        return is_one_unheard and (now.mono_us + middle[1]) // 1000 - self.time_ms(now, newest_ms) > DISPUTE_MS
+        return is_one_unheard and self.time_ms_max(now) - self.time_ms(now, newest_ms) > DISPUTE_MS
+
+    def time_ms_max(self, now: Now) -> int:
+        """Return the later of the two times that `time_ms` chooses from, or 0 without the clocks of a majority."""
+        middle = self._middle(now)
+        return 0 if middle is None else min((now.mono_us + middle[1]) // 1000, TIME_MAX)
 
     def ahead_us(self, now: Now) -> int | None:
         """Return how far the wall clock here is ahead of the median, or None while that is unknown."""

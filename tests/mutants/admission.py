@@ -21,7 +21,11 @@ _ROWS: Final = (
         "permission_from_the_protocol_for_one_proposal_yields_only_one_batch",
         "self._lacks_batch(pass_, kind)",
     ),
-    ("needs-time", "a_command_that_needs_the_cluster_time_waits_until_that_time_is_known", "self._needs_time(slice_)"),
+    (
+        "needs-time",
+        "a_command_that_needs_the_cluster_time_waits_until_that_time_is_known",
+        "any(op in context.timed_ops for op in operations(slice_.packed))",
+    ),
 )
 _ORDER_ROWS: Final = (
     (

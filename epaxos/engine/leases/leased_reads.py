@@ -121,15 +121,16 @@ class LeasedReads:
         # Memory is short for some command. Leave the slice to admission, which finds the command to reject.
         if self._headroom.lack(slice_.packed):
             return slice_
-        # Without a time no key expires. Leave the slice to admission, which holds it until the time is known.
-        if not time_ms and self._queue.context.finds_expired(slice_.packed):
+        # Without the right time, a key may not expire. Leave the slice to admission, which holds it until then.
+        context = self._queue.context
+        if (not time_ms or context.is_time_disputed()) and context.finds_expired(slice_.packed):
             return slice_
         self._counters.local += local
         rest = None if local == slice_.count else slice_.select(verdicts.translate(_IS_NOT_LOCAL))
         answered = slice_ if rest is None else slice_.select(verdicts.translate(_IS_LOCAL))
         # The name seeds random replies, so each batch needs its own.
         name = BatchNumber(UNNAMED.origin, 0, next(self._numbers))
-        batch = self._queue.context.batch(name, answered.packed, time_ms)
+        batch = context.batch(name, answered.packed, time_ms)
         self._answer(ProposedBatch(batch, [answered], READS, NO_KEYS, {slice_.submitted_us: local}))
         return rest
 

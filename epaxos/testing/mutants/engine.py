@@ -56,8 +56,8 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         edits=(
             (
                 "epaxos.engine.batching.admission",
-                "not pass_.time_ms and self._may_find_expired(pass_, slice_)",
-                "False",
+                "not slice_.connection_id or stands_alone(slice_.packed)",
+                "True",
             ),
         ),
         invariant="key_time",
