@@ -1,6 +1,6 @@
 """Embedded replicas of a program's own machine, with the default settings, in virtual time.
 
-Such a machine gets its checkpoints by time, from the shell (`shell/comparison.py`). `VirtualBench` runs only engines,
+Such a machine gets its checkpoints by time (`engine/snapshot/comparisons.py`). `VirtualBench` runs only the store,
 so this module runs all of `open_replica`. Links have no jitter, and saving the state takes no time.
 """
 

@@ -168,7 +168,8 @@ async def test_the_next_statement_has_each_payment_under_traffic_at_all_sites(se
 async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_health(service, folder):
     # On a slow machine a periodic checkpoint would come first, and leave nothing to replay, or stop CA as diverged.
     program = folder / "service.py"
-    program.write_text(program.read_text() + "from epaxos.shell import comparison\ncomparison.COMPARE_S *= 1000\n")
+    never = "from epaxos.engine.snapshot.comparisons import Comparisons\nComparisons.interval_us = lambda *_: 1 << 62\n"
+    program.write_text(program.read_text() + never)
     await service.start(*SITES)
     assert await service.ask("CA", "alice?amount=100") == 100
     await service.all_state("alice", [100])

@@ -4,7 +4,8 @@ A checkpoint is due when the log has grown by `limits.checkpoint_bytes` since th
 last snapshot if that is more. So a state of 10 GB is not written again for every 32 MB of commands. Large commands get
 a longer interval, since a restart replays them faster. The key-value machine also gets checkpoints by time, so that
 deleted values leave the disk. One is due soon after half of its keys have gone. One is also due `OLDEST_US` after any
-command that no snapshot has.
+command that no snapshot has. A program's own machine gets them by time so that the replicas compare their states, at
+the intervals of `comparisons.py`.
 
 All replicas see the log grow alike. If A, B and C proposed at the same size, they would cause three checkpoints at
 once. So they take turns: A is first for one checkpoint and B for the next, and the others wait for more growth. If A is
@@ -18,6 +19,7 @@ from typing import Final
 
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.apply.applier import Applier
+from epaxos.engine.snapshot.comparisons import Comparisons
 from epaxos.engine.snapshot.retention import Positions
 from epaxos.engine.snapshot.store import SnapshotManifest, Snapshots
 from epaxos.engine.submission import DEFAULT_LIMITS, Limits
@@ -38,12 +40,15 @@ STALE_SHARE: Final = 8
 """A peer that fetches gets a new snapshot if the log after the last snapshot exceeds both `checkpoint_bytes` and
 1/STALE_SHARE of that snapshot. Writing a new one is then faster than sending and executing that log."""
 OLDEST_US: Final = 3_600_000_000
-"""A checkpoint follows this long after a command of the key-value machine, however little the log has grown."""
+"""A checkpoint follows this long after a write, however little the log has grown."""
 SOON_US: Final = 2_000_000
 """The wait for a checkpoint after half of the keys have gone. Each replica that comes before this one in the rotation
-adds another `SOON_US`, both to this wait and to `OLDEST_US`."""
+adds another `SOON_US`, to this wait and to every other wait by time."""
 RETRY_US: Final = 60_000_000
 """A checkpoint that was due by time is proposed again if none has executed after this long."""
+LOOKS: Final = 20
+"""How often in `InternalLimits.compare_us` the schedule asks whether a comparison is due. A machine can be read, or
+become suspect, between two turns."""
 
 
 def interval_bytes(checkpoint_bytes: int, snapshot_bytes: int, *, are_large: bool) -> int:
@@ -88,6 +93,17 @@ class Schedule(Sleeper):
         """The size of the log when this replica last proposed a checkpoint, or 0 if one has executed since."""
         self._frozen_keys = 0
         """The number of keys in the snapshot that was last loaded or begun."""
+        self._comparisons: Comparisons | None = None
+        self._has_quorum: Callable[[], bool] = lambda: True
+        self._backlogged: Callable[[int], object] = lambda now_us: ()
+
+    def compare(
+        self, comparisons: Comparisons, *, has_quorum: Callable[[], bool], backlogged: Callable[[int], object]
+    ) -> None:
+        """Also propose the checkpoints at which replicas compare their states. `backlogged` is `HealthMeter`'s."""
+        self._comparisons = comparisons
+        self._has_quorum = has_quorum
+        self._backlogged = backlogged
 
     def enter(self, lane: Lane | None, n: int) -> None:
         """Begin an epoch of `n` voters. A learner has no lane, and proposes nothing."""
@@ -102,7 +118,8 @@ class Schedule(Sleeper):
     def on_snapshot(self) -> None:
         """Record that the present state is that of a snapshot, which was just loaded or begun."""
         self._frozen_keys = self._applier.count_keys() or 0
-        self.wake_us = NEVER
+        if self._comparisons is None:
+            self.wake_us = NEVER
 
     def take_due(self, now_us: int) -> bool:
         """Return True if the caller must propose a checkpoint now, and count that as proposed.
@@ -152,6 +169,8 @@ class Schedule(Sleeper):
         """
         keys = self._applier.count_keys()
         if keys is None:
+            if self._comparisons is not None and self.wake_us == NEVER:
+                self._look(self._comparisons, now_us)
             return
         is_halved = 2 * keys < self._frozen_keys and self._snapshots.size_bytes > self._limits.checkpoint_bytes
         if is_halved and not self._proposed_bytes:
@@ -167,13 +186,33 @@ class Schedule(Sleeper):
 
     def _end_wait(self, now_us: int) -> None:
         """Ask for the checkpoint that is due by time. Postpone it while this replica could write no snapshot for it."""
-        if self._snapshots.is_busy or self._needs_snapshot():
+        if self._comparisons is not None:
+            self._look(self._comparisons, now_us)
+        elif self._snapshots.is_busy or self._needs_snapshot():
             self.wake_us = now_us + SOON_US
         elif self._is_saved:
             self.wake_us = NEVER
         else:
             self.is_wanted = True
             self.wake_us = now_us + RETRY_US
+
+    def _look(self, comparisons: Comparisons, now_us: int) -> None:
+        """Ask for a checkpoint if a comparison is due.
+
+        A backlog on a link postpones it, but only for `OLDEST_US`: a steady load may keep a link full for ever.
+        """
+        self.wake_us = now_us + self._limits.internal.compare_us // LOOKS
+        manifest = self._snapshots.manifest
+        size_bytes = 0 if manifest is None else manifest.size_bytes
+        comparisons.follow(self._positions.number, size_bytes, now_us)
+        waited_us = now_us - comparisons.since_us
+        if waited_us < comparisons.interval_us(size_bytes, OLDEST_US) + self._rank * SOON_US:
+            return
+        if self._me is None or self._snapshots.is_writing or self._needs_snapshot() or not self._has_quorum():
+            return
+        if comparisons.is_suspect or waited_us >= OLDEST_US or not self._backlogged(now_us):
+            comparisons.on_proposed(now_us)
+            self.is_wanted = True
 
     def _interval_bytes(self) -> int:
         manifest = self._snapshots.manifest

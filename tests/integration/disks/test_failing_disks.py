@@ -45,7 +45,7 @@ async def test_proposals_are_not_answered_while_the_disk_hangs_and_are_all_answe
 
 async def test_a_proposal_survives_a_disk_that_hangs_at_any_moment(autojump_clock, cluster, monkeypatch):
     # A checkpoint would depend on the stuck command, so that the peers recover it, and it is rightly answered.
-    monkeypatch.setattr("epaxos.shell.comparison.LOOK_S", 10_000)
+    monkeypatch.setattr("epaxos.engine.snapshot.comparisons.Comparisons.interval_us", lambda *_: 1 << 62)
     outcomes = Outcomes()
     for moment_us in range(0, 46_000, 1_000):
         async with trio.open_nursery() as nursery:

@@ -5,7 +5,7 @@ import trio
 
 import epaxos
 from epaxos.embedding.opening import PlainLog
-from epaxos.shell import comparison
+from epaxos.engine.snapshot import comparisons, schedule
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import refuse_calls, set_world
 
@@ -56,10 +56,11 @@ async def test_a_voter_that_cannot_call_out_does_not_end_the_comparisons(autojum
         assert cluster.replicas["CA"].status()["checkpoints"]["kept"]
 
 
-@pytest.mark.parametrize("bytes_per_s", [comparison.BYTES_PER_S, 1], ids=["small", "huge"])
+@pytest.mark.parametrize("bytes_per_s", [comparisons.BYTES_PER_S, 1], ids=["small", "huge"])
 async def test_a_database_that_changes_is_compared_hourly(autojump_clock, make_config, monkeypatch, bytes_per_s):
-    monkeypatch.setattr(comparison, "LITTLE_MAX_S", hour_s := 30)
-    monkeypatch.setattr(comparison, "BYTES_PER_S", bytes_per_s)
+    hour_s = 30
+    monkeypatch.setattr(schedule, "OLDEST_US", hour_s * 1_000_000)
+    monkeypatch.setattr(comparisons, "BYTES_PER_S", bytes_per_s)
     async with open_cluster(make_config(1), epaxos.SqliteMachine) as cluster:
         await cluster.start()
         for hours in range(1, 6):

@@ -16,6 +16,7 @@ from epaxos.backup.recover import Recovery
 from epaxos.backup.survivors import Survivor
 from epaxos.embedding.facts import FETCH_S, Voter, can_save, facts_of, may_get_snapshot
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.engine.snapshot.comparisons import Comparisons
 from epaxos.engine.snapshot.send import SnapshotSender
 from epaxos.engine.snapshot.store import reset_records
 from epaxos.machines.opaque import OpaqueMachine
@@ -25,7 +26,6 @@ from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.releases import sigterm, stages
 from epaxos.objects.releases.handover import Handover
 from epaxos.objects.releases.revisions import Revisions
-from epaxos.shell import comparison
 from tests.support.cluster import refuse_calls, until
 from tests.support.deploys import FAR_US, DearShop, KindShop, Shop, Workers, loading_for, open_shop, run
 
@@ -85,7 +85,7 @@ async def test_a_new_release_that_lags_by_an_epoch_refuses_if_no_snapshot_can_co
 
 @pytest.mark.trio
 async def test_a_new_release_waits_for_the_snapshot_that_slow_peers_take_for_it(autojump_clock, monkeypatch):
-    monkeypatch.setattr(comparison, "COMPARE_S", 10_000)
+    monkeypatch.setattr(Comparisons, "interval_us", lambda *_: 1 << 62)
     async with open_shop() as sites:
         sites.is_open = False
         await sites.at["CA"].buy(-1)
