@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from statistics import median
 from typing import Any, Final
 
 from epaxos.bench.experiments.contention import LOADS
@@ -136,19 +137,18 @@ def connections(ordered: Result, unordered: Result) -> tuple[Table, str]:
 
 
 def spread(result: Result) -> Pieces:
-    """Yield a row for each workload, with the lowest and the highest figure of a single run."""
+    """Yield a row for each workload, with the median and the range of the figures of single runs."""
 
     def figures(cell: Result) -> list[str]:
         if doubts(cell):
             return _latency(cell, "writes")
-        writes = cell["kinds"]["writes"]
-        ranges = {name: f"{whole_ms(min(runs))}–{whole_ms(max(runs))}" for name, runs in writes["seeds"].items()}
-        return [f"{whole_ms(writes[name])} ({ranges[name]})" for name in FIGURES]
+        runs_us = (cell["kinds"]["writes"]["seeds"][name] for name in FIGURES)
+        return [f"{whole_ms(median(us))} ({whole_ms(min(us))}–{whole_ms(max(us))})" for us in runs_us]
 
     found = Findings(result)
     rows = [[f"{load}, {ours['links']}", *figures(ours), *figures(raft)] for load, _, ours, raft in found.duels()]
     yield Table(_DUEL_HEAD, rows, 1)
-    yield " ".join([_offered(found), "The brackets have the range of those runs.", *result["notes"]])
+    yield " ".join([_offered(found), "Each figure is the median run's, with the range.", *result["notes"]])
 
 
 def paper(results: Sequence[Result]) -> tuple[Table, str]:

@@ -11,11 +11,10 @@ from epaxos.bench.report.failover import label, longest
 from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, ends, failures, flaws, verdict
 from epaxos.bench.report.plain import Result
 
-_COLUMNS: Final[dict[Verdict, str]] = {
-    "faster": "EPaxos wins at",
-    "tie": "ties at",
-    "undecided": "not significant",
-    "slower": "loses at",
+_COLUMNS: Final[dict[str, set[Verdict]]] = {
+    "EPaxos wins at": {"faster"},
+    "tie, or not significant": {"tie", "undecided"},
+    "loses at": {"slower"},
 }
 _FIGURES: Final = {"p50": "median", "p99": "p99"}
 _FAULTS: Final = {"death": "dies", "freeze": "freezes", "slow-disk": "has a slow disk"}
@@ -67,9 +66,9 @@ def table(results: Mapping[str, Result]) -> Table:
     shown = {each for _, _, found in situations for each in found}
     rows = []
     for title, section, found in [*situations, *_further_losses(results, shown)]:
-        cells = [", ".join(each.text() for each in found if each.verdict == column) for column in _COLUMNS]
+        cells = [", ".join(each.text() for each in found if each.verdict in column) for column in _COLUMNS.values()]
         rows.append([f"[{title}](#{section})", *cells])
-    return Table(["situation", *_COLUMNS.values()], rows, 1 + len(_COLUMNS))
+    return Table(["situation", *_COLUMNS], rows, 1 + len(_COLUMNS))
 
 
 def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Iterator[Finding]]]:
@@ -90,10 +89,9 @@ def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Itera
     yield "Writes of locally read keys", "local-reads", _duel(results["local"], "writes")
     yield "Disks that stall, with conflicts", "cloud-disks", _duel(results["disks"], "writes")
     for title, load in LOSSY.items():
-        if "loss" in results and load.endswith(_LOSS):  # real TCP is the better witness
+        yield title, "lossy-networks", _duel(results["links"], "writes", load)
+        if "loss" in results and load.endswith(_LOSS):
             yield f"{title}, real TCP", "lossy-networks", _duel(results["loss"], "writes", load.removesuffix(_LOSS))
-        else:
-            yield title, "lossy-networks", _duel(results["links"], "writes", load)
     yield "A burst on narrow links", "lossy-networks", _duel(results["burst"], "writes")
     for load, fault in _FAULTS.items():
         for role, site in ROLES.items():
