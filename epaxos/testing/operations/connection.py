@@ -70,6 +70,8 @@ class Socket(VirtualStream, Transport):
     async def carry(self, endpoint: Endpoint, rest: bytes = b"") -> str:
         """As `endpoint.carry`."""
         endpoint.transport = self
+        if self._closed:  # its process was killed
+            return self._why
         self._rest = rest
         self._carried = copy_context(), endpoint
         self._ended = trio.Event()
