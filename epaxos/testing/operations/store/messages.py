@@ -90,11 +90,11 @@ class Messages(Workload):
             return not any(map(self._gaps, self._subscriptions))
 
         await self.sites.must(have_all, "a connected subscriber misses a message", 10)
-        heard = [list(each.heard) for each in self._subscriptions]
+        heard = [(each, list(each.heard)) for each in self._subscriptions]  # later ones may be missing in the log
         log = await store.execute("LRANGE", LOG, 0, -1)
         account({text: call for text, call in self._said.items() if call.words[0] == "EVAL"}, log)
         following: dict[bytes, bytes] = {}
-        for subscription, texts in zip(self._subscriptions, heard, strict=True):
+        for subscription, texts in heard:
             for text, later in pairwise(texts):
                 if following.setdefault(text, later) != later or self._said[later].precedes(self._said[text]):
                     raise Violation(f"subscribers hear different orders: {subscription.name}, after {self._said[text]}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -14,6 +15,7 @@ from epaxos.testing.operations.store.workload import Role, Workload, jobs_in
 
 HIGH: Final = "jobs:high"
 LOW: Final = "jobs:low"
+_POOLS: Final = ((HIGH, LOW), (HIGH, LOW), (LOW,), (LOW,))
 
 
 class Priorities(Workload):
@@ -28,28 +30,30 @@ class Priorities(Workload):
         self._overtaking: list[Call] = []
         """The pops that got what their own pipeline had removed."""
         self._site = sites.rng.randrange(3)
+        """That of all workers: only the clients of one replica wait in one queue."""
+        self._pause_s = sites.rng.choice([0.1, 0.4])
+        """That of the producers. The lists are then mostly full, or mostly empty."""
 
     def roles(self) -> Sequence[Role]:
         """As `Workload.roles`."""
-        return [self._produce] * 2 + [self._work] * 4 + [self._look]
+        return [self._produce] * 2 + [partial(self._work, keys=keys) for keys in _POOLS] + [self._look]
 
     async def _produce(self, rng: Random) -> None:
         async with plain(self.sites, rng) as user:
-            while await self.sites.pause(rng, 0.3):
+            while await self.sites.pause(rng, self._pause_s):
                 jobs = {key: self.new_job() for key in rng.choice([[HIGH], [LOW], [HIGH, LOW], [HIGH, LOW]])}
                 *_, call = await user.send(("MULTI",), *(("LPUSH", *each) for each in jobs.items()), ("EXEC",))
                 if HIGH in jobs:
                     self._urgent[jobs[HIGH]] = call
 
-    async def _work(self, rng: Random) -> None:
-        keys = rng.choice([(HIGH, LOW), (LOW,)])
-        async with plain(self.sites, rng) as user:
+    async def _work(self, rng: Random, keys: Sequence[str]) -> None:
+        async with plain(self.sites, rng, near=self.sites.hosts[self._site]) as user:
             user.impatience = user.half_closes = 0
             user.is_ordered = True
-            user.near = self.sites.hosts[self._site]  # only the clients of one replica wait in one queue
-            while await self.sites.pause(rng, 0.2):
+            user.loyalty = 0.9
+            while await self.sites.pause(rng, 0.1):
                 own = b"own%d" % self.sites.unique()
-                before: list[Words] = [("RPUSH", LOW, own), ("LREM", LOW, 1, own)] if rng.random() < 0.2 else []
+                before: list[Words] = [("RPUSH", LOW, own), ("LREM", LOW, 1, own)] if rng.random() < 0.4 else []
                 *_, pop = calls = await user.send(*before, ("BRPOP", *keys, 1))
                 self._pops.append(pop)
                 if all(call.is_done for call in calls) and pop.reply and pop.reply[1] == own:
@@ -57,7 +61,7 @@ class Priorities(Workload):
 
     async def _look(self, rng: Random) -> None:
         async with plain(self.sites, rng) as user:
-            while await self.sites.pause(rng, 0.05):
+            while await self.sites.pause(rng, 0.1):
                 self._looks.append(await user.call("LRANGE", HIGH, 0, -1))
 
     async def check(self, store: Caller) -> None:

@@ -37,11 +37,11 @@ _OPTIONS: Final[tuple[dict[str, Any], ...]] = (
 class User(abc.ABC):
     """A program that calls the store. In a seed with faults, it may give up on a call at any moment."""
 
-    def __init__(self, sites: Sites, rng: Random, kind: str, tap: Tap | None) -> None:
+    def __init__(self, sites: Sites, rng: Random, kind: str, tap: Tap | None, near: Host | None = None) -> None:
         """The current task and its children become that program."""
         self.host = Host(1_000 + sites.unique(), "client", on_dial=self._on_dial)
         self.name = f"{kind}{self.host.number}"
-        self.near = rng.choice(sites.cluster.voters or sites.cluster.hosts)
+        self.near = near or rng.choice(sites.cluster.voters or sites.cluster.hosts)
         self.impatience = rng.choice([0, 0, 0.1, 0.4]) * sites.has_faults
         """The share of the calls with a deadline."""
         self.calls: list[Call] = []
@@ -118,12 +118,14 @@ class Native(User):
 class Plain(User):
     """A connection of a Redis client that never retries. It pipelines, reads slowly, half-closes and gives up."""
 
-    def __init__(self, sites: Sites, rng: Random, tap: Tap | None) -> None:
-        super().__init__(sites, rng, "plain", tap)
+    def __init__(self, sites: Sites, rng: Random, tap: Tap | None, near: Host | None) -> None:
+        super().__init__(sites, rng, "plain", tap, near)
         self.is_ordered = rng.random() < 0.8
         self.is_slow = rng.random() < 0.2
         self.half_closes = rng.choice([0, 0, 0.15]) * sites.has_faults
         """The share of the pipelines after which it closes its sending side."""
+        self.loyalty = 0.6
+        """The share of its connections that go to the nearest replica."""
         self.server = self.near
         """The host of its last connection."""
         self.socket: Socket | None = None
@@ -142,7 +144,9 @@ class Plain(User):
         greeting += [("PING",) if self.is_ordered else ("EPAXOS", "UNORDERED")]
         while self.socket is None:
             hosts = self._sites.cluster.hosts
-            self.server = self.near if self.near in hosts and self._rng.random() < 0.6 else self._rng.choice(hosts)
+            self.server = (
+                self.near if self.near in hosts and self._rng.random() < self.loyalty else self._rng.choice(hosts)
+            )
             with trio.move_on_after(1), suppress(OSError, *ENDED):
                 self.socket = await self._sites.network.dial(*self.server.client)
                 self.socket.set_window(self._rng.choice([16, 200]) if self.is_slow else None)
@@ -223,9 +227,9 @@ async def native(sites: Sites, rng: Random, tap: Tap | None = None, **options: A
 
 
 @asynccontextmanager
-async def plain(sites: Sites, rng: Random, tap: Tap | None = None) -> AsyncIterator[Plain]:
-    """Run a plain client."""
-    with closing(Plain(sites, rng, tap)) as user:
+async def plain(sites: Sites, rng: Random, tap: Tap | None = None, near: Host | None = None) -> AsyncIterator[Plain]:
+    """Run a plain client, next to a given replica or to any."""
+    with closing(Plain(sites, rng, tap, near)) as user:
         yield user
 
 
