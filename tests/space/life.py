@@ -295,10 +295,11 @@ class Life:
 
     async def _delete_data(self):
         """Make the state small enough for a snapshot within the reserve."""
-        is_refused = self.case.machine != "store" or self._left_bytes() < RESERVE_BYTES * 5 // 8
+        is_store = self.case.machine == "store"
+        is_refused = not is_store or self._left_bytes() < RESERVE_BYTES * 5 // 8
         if is_refused:
             self.steps.append("lower reserve_bytes")
-            await self._restart(reserve_bytes=MIB)
+            await self._restart(reserve_bytes=max(MIB, self._left_bytes() * 9 // 8) if is_store else RESERVE_BYTES // 4)
         self.steps.append("delete data")
         began_us = now_us()
         while self._state_bytes() > RESERVE_BYTES // 8:
@@ -306,8 +307,10 @@ class Life:
                 await trio.sleep(1)
             if now_us() - began_us > 60_000_000:
                 raise Broken("return: the operator cannot delete data")
-        if self.case.machine != "store":
-            with contextlib.suppress(epaxos.EpaxosError):
+        if is_store:
+            await self._until(lambda: self._left_bytes() > RESERVE_BYTES, "return: the disks stay full without data")
+        else:
+            with contextlib.suppress(epaxos.EpaxosError):  # the writes that follow judge the outcome
                 await self._cluster.replicas["CA"].snapshot(fresh=True)
         if is_refused:
             await self._restart(reserve_bytes=RESERVE_BYTES)
