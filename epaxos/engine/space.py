@@ -79,7 +79,12 @@ class Space(Sleeper):
 
     def can_free(self, needs_bytes: int = 0) -> bool:
         """True if a delete or a snapshot may still take so many bytes, since it frees more in the end."""
-        return self.measured.free_bytes - needs_bytes >= self._reserve_bytes // 2
+        return self.measured.free_bytes - needs_bytes >= self.untouched_bytes
+
+    @property
+    def untouched_bytes(self) -> int:
+        """The last mark: the free space that not even a snapshot may take."""
+        return self._reserve_bytes // 2
 
     @property
     def spare_bytes(self) -> int:

@@ -17,9 +17,8 @@ from tests.space.machines import MACHINES
 KIB = 1 << 10
 CHECKPOINT_BYTES = MIB
 AWAY_BYTES = 6 * MIB
-RESERVE_BYTES = 4 * MIB
 RATE_BYTES = 2 * MIB
-"""What the clients write in a second. The reserve lasts for two seconds, as the default does at 256 MiB a second."""
+"""What the clients write in a second. That is half of the smaller reserve, like 256 MiB of the default one."""
 NOISE = random.Random(0).randbytes(MIB)
 BACKUP = -7
 """The owner of the pins of a backup."""
@@ -59,6 +58,12 @@ class Case(NamedTuple):
             log_mib=draw.choice([24] if machine == "log" else [1, 1, 1, 16]),
         )
 
+    @property
+    def reserve_bytes(self):
+        """A small reserve leaves the formula little slack. But disks that are bound to fill up get the least that
+        `epaxos config check` advises: their snapshots use half of it, and the write-ahead log must grow in the rest."""
+        return (16 if self.event in OUTGROWS else 4) * MIB
+
     def stored_bytes(self, retained_bytes):
         """Return the manual's 2 S + 2 I + R."""
         state_bytes = self.state_mib * MIB
@@ -68,7 +73,7 @@ class Case(NamedTuple):
         """Return the size of a disk by docs/how-to/size-a-cluster.md."""
         factor = 2 if self.sizes == "rising" else 1.25
         spool_bytes = self.state_mib * MIB if self.machine == "spooled" else 0
-        return int(factor * self.stored_bytes(retained_bytes)) + spool_bytes + 2 * RESERVE_BYTES + WAL_BYTES
+        return int(factor * self.stored_bytes(retained_bytes)) + spool_bytes + 2 * self.reserve_bytes + WAL_BYTES
 
 
 class Broken(Exception):
@@ -88,13 +93,18 @@ class Life:
         self._draw = random.Random(seed)
         self._machine = MACHINES[case.machine]()
         self._names = ("CA", "VA", "IR")[: case.voters]
-        self._limits = {"checkpoint_bytes": CHECKPOINT_BYTES, "away_bytes": AWAY_BYTES, "reserve_bytes": RESERVE_BYTES}
+        self._limits = {
+            "checkpoint_bytes": CHECKPOINT_BYTES,
+            "away_bytes": AWAY_BYTES,
+            "reserve_bytes": case.reserve_bytes,
+        }
         self._limits |= {"log_bytes": case.log_mib * MIB, "snapshot_step_bytes": 32 * KIB, "retry_ms": 100}
         self._retained_bytes = max(case.log_mib * MIB, AWAY_BYTES)
         self._size_bytes = case.manual_bytes(self._retained_bytes)
         if case.disk == "smaller":  # the state and its snapshots still fit, beside a short log
             least_bytes = case.manual_bytes(MIB)
             self._size_bytes = self._draw.randrange(least_bytes, (least_bytes + self._size_bytes) // 2)
+        self._reserve_bytes = min(case.reserve_bytes, self._size_bytes // 4)
         self._disks = []
         self._served = set()
         """The replicas that ran at the last look."""
@@ -288,7 +298,7 @@ class Life:
         if case.disk == "smaller" and case.log_mib > 1:
             self.steps.append("lower log_bytes")
             await self._restart(log_bytes=MIB)
-        if case.event in OUTGROWS and self._left_bytes() - 2 * self._state_bytes() < RESERVE_BYTES // 2:
+        if case.event in OUTGROWS and self._left_bytes() - 2 * self._state_bytes() < self._reserve_bytes // 2:
             await self._delete_data()
         if not await self._load(self._size_bytes // 3, patience_s=40):
             raise Broken("return: the state fits, and the cluster takes no writes")
@@ -296,24 +306,28 @@ class Life:
     async def _delete_data(self):
         """Make the state small enough for a snapshot within the reserve."""
         is_store = self.case.machine == "store"
-        is_refused = not is_store or self._left_bytes() < RESERVE_BYTES * 5 // 8
+        is_refused = not is_store or self._left_bytes() < self._reserve_bytes * 5 // 8
         if is_refused:
             self.steps.append("lower reserve_bytes")
-            await self._restart(reserve_bytes=max(MIB, self._left_bytes() * 9 // 8) if is_store else RESERVE_BYTES // 4)
+            await self._restart(
+                reserve_bytes=max(MIB, self._left_bytes() * 9 // 8) if is_store else self._reserve_bytes // 4
+            )
         self.steps.append("delete data")
         began_us = now_us()
-        while self._state_bytes() > RESERVE_BYTES // 8:
+        while self._state_bytes() > self._reserve_bytes // 8:
             if not await self._write(self._oldest_key(), 0):
                 await trio.sleep(1)
             if now_us() - began_us > 60_000_000:
                 raise Broken("return: the operator cannot delete data")
         if is_store:
-            await self._until(lambda: self._left_bytes() > RESERVE_BYTES, "return: the disks stay full without data")
+            await self._until(
+                lambda: self._left_bytes() > self._reserve_bytes, "return: the disks stay full without data"
+            )
         else:
             with contextlib.suppress(epaxos.EpaxosError):  # the writes that follow judge the outcome
                 await self._cluster.replicas["CA"].snapshot(fresh=True)
         if is_refused:
-            await self._restart(reserve_bytes=RESERVE_BYTES)
+            await self._restart(reserve_bytes=self._reserve_bytes)
 
     def _left_bytes(self):
         return min(each.status()["disk"]["left_bytes"] for each in self._cluster.replicas.values())

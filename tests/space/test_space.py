@@ -8,11 +8,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from epaxos.machines.hosted import HostedMachine
+from epaxos.machines.spool import BLOCK_BYTES
 from epaxos.runtime import system
 from epaxos.storage.wal_store import WalStore
 from epaxos.testing.byhand import ByHand, set_
 from tests.conftest import WITHIN_S
 from tests.space.life import Case, Life
+from tests.space.machines import SpooledShelf
 
 
 def lived(case):
@@ -94,3 +97,14 @@ def page_factor(path, protocol, value_bytes):
         return (table.used_bytes - table._table._free()) / cluster.sites[0].engine.applier.logged_bytes
     finally:
         table.close()
+
+
+def test_a_spool_that_leaves_too_little_of_the_disk_fails_the_snapshot_but_not_a_backup(tmp_path):
+    shelf = SpooledShelf(lambda: True)
+    shelf.values[b"k"] = bytes(BLOCK_BYTES)
+    machine = HostedMachine(shelf, tmp_path)
+    assert len(list(machine.freeze())) == 1
+    machine.untouched_bytes = 1 << 60
+    with pytest.raises(OSError, match=r"would use up limits\.reserve_bytes"):
+        machine.freeze()
+    assert len(list(machine.freeze_for_backup())) == 1
