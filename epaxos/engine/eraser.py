@@ -1,6 +1,6 @@
 """Stores the point of compaction, and deletes the log before it: all kinds of records, in any epoch, at one pace.
 
-`Retention` moves the point of compaction in memory. In the same turn the eraser writes the record of that point, and
+`Retention` moves the point of compaction in memory. The eraser then writes the record of that point, and
 begins to delete. That record must never reach the disk after a deletion. Otherwise a power cut could leave a replica
 that offers its consumers and peers batches which it no longer has.
 
@@ -24,7 +24,7 @@ from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.output import Output
 from epaxos.limits import InternalLimits
-from epaxos.protocols.interface import NEVER, Order
+from epaxos.protocols.interface import NEVER, Erases, Order
 
 LOGGED_BYTES: Final = 100
 """One instance is deleted for this many bytes by which the log grows.
@@ -61,16 +61,15 @@ class Eraser(Sleeper):
         self._cleaner = Cleaner(epoch_log, limits.cleaner_bytes)
         self.done = 0
         """The point of compaction, as the number of an SCC, up to which no record is left to delete."""
-        self.compacted_at: int | None = None
-        """The last SCC that had executed when the point of compaction last moved, if it has since the start."""
         self._logged_bytes = 0
         """The size of the log up to which its growth has paid for deletions."""
 
     def step(self, now_us: int) -> None:
         """Save the deletions that are due. Call it in every turn while `done` is behind the point of compaction."""
         executed = self._applier.executed
-        if executed.is_cut:
-            self.compacted_at = self._applier.sccs
+        if executed.is_cut and not self._out.turn.scc_sizes and self._awaits_execution():
+            self.wake_us = NEVER
+            return
         count = self._allowance(now_us, is_new=executed.is_cut or self.wake_us == NEVER)
         if not count:
             return
@@ -83,6 +82,13 @@ class Eraser(Sleeper):
         if not applied and not has_erased and self._cleaner.done == gone:
             self.done = gone
             self.wake_us = NEVER
+
+    def _awaits_execution(self) -> bool:
+        """True if the running protocol deletes by itself, and so stores a `Compact` only with its next execution.
+
+        The engine then waits as long. If it stored the compaction alone, a restart would not repeat that `Compact`.
+        """
+        return self._epoch_log.current.votes and not isinstance(self._epoch_log.running, Erases)
 
     def _allowance(self, now_us: int, *, is_new: bool) -> int:
         """Return how many instances this turn may delete. `is_new` says that a compaction has just begun."""

@@ -62,7 +62,9 @@ class Space(Sleeper):
         """Place a new measurement on the scale."""
         self.measured = measured
         self._reserve_bytes = _reserve_of(measured, self._limit_bytes)
-        self.is_tight = measured.free_bytes < 2 * self._reserve_bytes + self.spool_bytes
+        # On a small disk the second reserve is an eighth at most, or a backup would fail with half of the disk free.
+        margin_bytes = min(self._reserve_bytes, measured.size_bytes // 8) + self.spool_bytes
+        self.is_tight = measured.free_bytes < self._reserve_bytes + margin_bytes
         self.refusal = None
         if measured.free_bytes < self._reserve_bytes:
             self.refusal = Rejected("no_room", f"this replica takes no writes: {how_to_get_space(measured)}")
@@ -81,9 +83,16 @@ class Space(Sleeper):
         """True if a delete or a snapshot may still take so many bytes, since it frees more in the end."""
         return self.measured.free_bytes - needs_bytes >= self.untouched_bytes
 
+    def can_fetch(self, size_bytes: int) -> bool:
+        """True if a peer's snapshot of this size fits. It may take the whole reserve.
+
+        A replica that needs such a snapshot executes nothing without it, and so has no other way to delete its old log.
+        """
+        return size_bytes <= self.measured.free_bytes
+
     @property
     def untouched_bytes(self) -> int:
-        """The last mark: the free space that not even a snapshot may take."""
+        """The last mark: the free space that neither a delete nor a snapshot of this replica may take."""
         return self._reserve_bytes // 2
 
     @property

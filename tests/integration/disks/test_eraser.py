@@ -9,6 +9,7 @@ from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.invariants.common.compaction import OfferedRecords
 from epaxos.testing.sim.seeds import run_seed
 from tests.support.epochs import SECOND_US, A, B, C, checkpoint, outcome, write
+from tests.support.packages import mencius, offering
 
 TIGHT = FreeSpace(10**9, 10**11, 10**11)
 FAMILIES = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
@@ -100,6 +101,38 @@ def test_eraser_does_not_count_through_the_slots_that_a_fetch_has_replaced(proto
     write(cluster, A, "<later>")
     checkpoint(cluster, A)
     assert stored(cluster, C, b"<old>") == stored(cluster, C, b"<later>") == 0
+
+
+@FAMILIES
+def test_a_replica_that_has_used_half_of_its_reserve_fetches_the_snapshot_that_frees_it(protocol):
+    cluster = started(protocol, away_bytes=0)
+    write(cluster, A, "<old>")
+    cluster.heal(SECOND_US)
+    cluster.crash(C)
+    write(cluster, A)
+    checkpoint(cluster, A)
+    cluster.restart(C)
+    cluster.turn(C, FreeSpace(10**8, 10**11, 10**11))
+    cluster.heal(3 * SECOND_US)
+    assert cluster.sites[C].incarnation == 3 and stored(cluster, C, b"<old>") == 0
+
+
+@pytest.mark.parametrize("event", ["restart", "full disk"])
+def test_a_protocol_that_deletes_by_itself_misses_no_compaction(tmp_path, event):
+    """It stores a `Compact` with its next execution. A restart comes before one, and a full disk has none by itself."""
+    with offering(tmp_path, mencius(), mencius="epaxos_mencius:SPEC"):
+        cluster = started("mencius")
+        write(cluster, A, "<old>")
+        checkpoint(cluster, A)
+        assert stored(cluster, A, b"<old>") == 1
+        if event == "restart":
+            restart(cluster, A)
+            cluster.heal(SECOND_US)
+            write(cluster, A)
+        else:
+            cluster.turn(A, FreeSpace(10**8, 10**11, 10**11))
+        cluster.heal(3 * SECOND_US)
+        assert stored(cluster, A, b"<old>") == 0
 
 
 @FAMILIES

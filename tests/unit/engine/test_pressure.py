@@ -43,10 +43,15 @@ def test_low_disk_space_causes_a_warning_while_the_next_snapshot_still_fits():
     assert (with_left(22 * GB), with_left(22 * GB - 1)) == (Pressure.NONE, Pressure.LOW)
 
 
-@pytest.mark.parametrize("size_bytes", [100 * GB, 4 * GB], ids=["the limit", "a quarter of the disk"])
-def test_space_gives_up_pins_then_writes_then_deletes(size_bytes):
-    space = Space(GB if size_bytes > 4 * GB else 3 * GB)
-    for left_bytes, given_up in (2 * GB, 0), (2 * GB - 1, 1), (GB, 1), (GB - 1, 2), (GB // 2, 2), (GB // 2 - 1, 3):
+@pytest.mark.parametrize(
+    ("size_bytes", "limit_bytes", "tight_bytes"),
+    [(100 * GB, GB, 2 * GB), (4 * GB, 3 * GB, 1_500 * MB)],
+    ids=["the limit", "a quarter of the disk"],
+)
+def test_space_gives_up_pins_then_writes_then_deletes(size_bytes, limit_bytes, tight_bytes):
+    space = Space(limit_bytes)
+    marks = tight_bytes, GB, GB // 2
+    for left_bytes, given_up in [(mark - less, at + less) for at, mark in enumerate(marks) for less in (0, 1)]:
         space.on_free_space(FreeSpace(left_bytes, size_bytes, size_bytes))
         assert [space.is_tight, space.is_full, not space.can_free()] == [mark < given_up for mark in range(3)]
 
