@@ -14,10 +14,12 @@ shows that by a jump. The peers' readings are discarded then, and their next pin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container, Mapping
+from types import MappingProxyType
 from typing import Final
 
 from epaxos.command import TIME_MAX
+from epaxos.engine.epochs.link_meter import LinkMeter
 from epaxos.ids import PeerId
 from epaxos.protocols.interface import Now
 
@@ -42,8 +44,8 @@ class ClusterClock:
     median.
     """
 
-    def __init__(self, n: int, distance_us: Callable[[PeerId], int] = lambda _: 0) -> None:
-        """`distance_us` gives the round trip to a peer, of which a reading has travelled half."""
+    def __init__(self, n: int, links: Mapping[PeerId, LinkMeter] = MappingProxyType({})) -> None:
+        """`links` has the distance of each measured peer, of which a reading has travelled half."""
         self._n = n
         self._majority = n // 2 + 1
         self._heard: set[PeerId] = set()
@@ -56,7 +58,7 @@ class ClusterClock:
         self._votes = True
         self._own_us: int | None = None
         """This replica's own offset at the last `look`, or None before the first."""
-        self._distance_us = distance_us
+        self._links = links
         self._median_us: int | None = None
         """The offset that `in_cluster` applies, or None if it must be computed again."""
         self._agreed_us: int | None = None
@@ -108,7 +110,10 @@ class ClusterClock:
         """
         if self._median_us is None:
             own_us = now.wall_us - now.mono_us
-            theirs_us = [us + self._distance_us(peer) // 2 for peer, us in self._offsets_us.items()]
+            links = self._links
+            theirs_us = [
+                us + links[peer].distance_us // 2 if peer in links else us for peer, us in self._offsets_us.items()
+            ]
             offsets_us = sorted((own_us, *theirs_us))
             median_us = offsets_us[len(offsets_us) // 2]
             self._median_us = min(max(own_us, median_us - NOISE_US), median_us + NOISE_US)

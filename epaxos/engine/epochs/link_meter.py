@@ -53,6 +53,8 @@ class LinkMeter:
         self.best_us = NEVER
         """The shortest round trip on the present connection, or NEVER. Unlike the distance, it does not rise while busy
         processors delay every ping, so it tells whether the peer is near."""
+        self.is_new_best = False
+        """True if the last ping has lowered `best_us`."""
 
     def on_pong(self, pong: Pong) -> None:
         """Take the answer to a ping."""
@@ -99,7 +101,9 @@ class LinkMeter:
         self.rtt_us = rtt_us
         self.least_us = min(recent_us)
         self.longest_us = max(recent_us[-self._pings :])
-        self.best_us = min(self.best_us, rtt_us)
+        self.is_new_best = rtt_us < self.best_us
+        if self.is_new_best:
+            self.best_us = rtt_us
         sorted_us = sorted(self._rtts_us)
         jitter_us = 6 * (sorted_us[len(sorted_us) // 4] - sorted_us[0])
         self.noise_us = self._limits.noise_us + min(jitter_us, 8 * self._limits.noise_us)
@@ -114,16 +118,19 @@ class LinkMeter:
         The outbox fills only once the buffers of the kernel and the routers are full, and those may hold many seconds.
         Until then an overload shows in longer round trips, while the link has more to carry than pings.
         """
+        if pong.rtt_us <= min(self._unqueued_us, default=NEVER):
+            self._unqueued_us.append(pong.rtt_us)
+            return 0
         if pong.queue_bytes <= self._limits.stuck_bytes:
             is_idle = pong.sent_bytes < self._limits.idle_bytes
             self._learn_route(is_idle=is_idle)
             if is_idle:
                 return 0
-        route_us = min(self._unqueued_us, default=pong.rtt_us)
+        route_us = min(self._unqueued_us)
         return pong.rtt_us - route_us if self._has_met_queue(pong.rtt_us, route_us) else 0
 
     def _learn_route(self, *, is_idle: bool) -> None:
-        """Remember the last round trip, unless it may have waited in a queue that stands still.
+        """Remember a round trip that is longer than the route, unless it may have met a queue that stands still.
 
         Round trips are *steady* if the recent ones differ by at most a quarter. They are so on a longer route, but also
         behind a queue that gets as many bytes as it loses. A route changes at once, whereas a queue builds up. So under
@@ -131,7 +138,7 @@ class LinkMeter:
         become the distance after some 500 pings.
         """
         unqueued_us = self._unqueued_us
-        if self.rtt_us > min(unqueued_us, default=NEVER) and 4 * self.longest_us <= 5 * self.least_us:
+        if 4 * self.longest_us <= 5 * self.least_us:
             before_us = self._rtts_us[max(0, len(self._rtts_us) - RECENT_PINGS - 2)]  # one ping may span the change
             if is_idle or self.least_us > 2 * before_us:
                 unqueued_us.clear()

@@ -6,6 +6,8 @@ import pytest
 
 from epaxos.command import TIME_MAX
 from epaxos.engine.cluster_clock import ClusterClock
+from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.submission import Pong
 from epaxos.protocols.interface import Now
 
 T_S = 1_800_000_000
@@ -125,9 +127,11 @@ def test_a_peer_clock_reading_with_unknown_delay_changes_the_estimated_offset_as
 
 
 def test_the_time_given_to_the_protocol_corrects_each_peer_clock_reading_for_network_delay() -> None:
-    distances_us = {1: 60_000, 2: 200_000}
-    clock, now = ClusterClock(3, distances_us.get), Now(0, 5_000_000)
-    for peer, rtt_us in distances_us.items():
+    peers = Peers(0)
+    clock, now = ClusterClock(3, peers.links), Now(0, 5_000_000)
+    for peer, rtt_us in ((1, 60_000), (2, 200_000)):
+        peers.meter(peer).on_pong(Pong(peer, rtt_us))
+        peers.meter(peer).on_pong(Pong(peer, 3 * rtt_us))
         clock.on_peer_clock(peer, 9_000_000 - rtt_us // 2)
     assert abs(clock.in_cluster(now, 3).cluster_us - 9_000_000) <= 2_000
     jumped = Now(0, 3_600_000_000)
