@@ -7,6 +7,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
+import trio
+
 from epaxos.testing.operations.ledger import Caller, Violation
 from epaxos.testing.operations.store.calls import NEVER, Call, Words
 from epaxos.testing.operations.store.sites import Sites
@@ -15,7 +17,6 @@ from epaxos.testing.operations.store.workload import Role, Workload, jobs_in
 
 HIGH: Final = "jobs:high"
 LOW: Final = "jobs:low"
-_POOLS: Final = ((HIGH, LOW), (HIGH, LOW), (LOW,), (LOW,))
 
 
 class Priorities(Workload):
@@ -25,39 +26,59 @@ class Priorities(Workload):
         super().__init__(sites)
         self._urgent: dict[bytes, Call] = {}
         """The pushes to the first list."""
+        self._twins: dict[bytes, bytes] = {}
+        """The job that came to the second list in one transaction with each of those."""
         self._pops: list[Call] = []
         self._looks: list[Call] = []
         self._overtaking: list[Call] = []
         """The pops that got what their own pipeline had removed."""
         self._site = sites.rng.randrange(3)
         """That of all workers: only the clients of one replica wait in one queue."""
-        self._pause_s = sites.rng.choice([0.1, 0.4])
-        """That of the producers. The lists are then mostly full, or mostly empty."""
+        self._is_race = sites.rng.random() < 0.5
+        """True if the lists are empty, and the workers come just as their jobs do. Otherwise the lists fill."""
+        self._pushing = trio.lowlevel.ParkingLot()
+        self._pushed = trio.lowlevel.ParkingLot()
 
     def roles(self) -> Sequence[Role]:
         """As `Workload.roles`."""
-        return [self._produce] * 2 + [partial(self._work, keys=keys) for keys in _POOLS] + [self._look]
+        team: list[Role] = [self._produce, partial(self._work, keys=(HIGH, LOW)), partial(self._work, keys=(LOW,))]
+        return [*team * (1 if self._is_race else 2), self._look]
 
     async def _produce(self, rng: Random) -> None:
-        async with plain(self.sites, rng) as user:
-            while await self.sites.pause(rng, self._pause_s):
-                jobs = {key: self.new_job() for key in rng.choice([[HIGH], [LOW], [HIGH, LOW], [HIGH, LOW]])}
+        async with plain(self.sites, rng, near=self.sites.hosts[self._site] if self._is_race else None) as user:
+            while await self.sites.pause(rng, 0.2 if self._is_race else 0.1):
+                keys = [HIGH, LOW] if self._is_race else rng.choice([[HIGH], [LOW], [HIGH, LOW]])
+                jobs = {key: self.new_job() for key in keys}
+                self._pushing.unpark_all()
                 *_, call = await user.send(("MULTI",), *(("LPUSH", *each) for each in jobs.items()), ("EXEC",))
+                self._pushed.unpark_all()
                 if HIGH in jobs:
                     self._urgent[jobs[HIGH]] = call
+                if len(jobs) == 2:
+                    self._twins[jobs[HIGH]] = jobs[LOW]
 
     async def _work(self, rng: Random, keys: Sequence[str]) -> None:
         async with plain(self.sites, rng, near=self.sites.hosts[self._site]) as user:
             user.impatience = user.half_closes = 0
             user.is_ordered = True
             user.loyalty = 0.9
-            while await self.sites.pause(rng, 0.1):
+            while await self._await_turn(rng, keys):
                 own = b"own%d" % self.sites.unique()
-                before: list[Words] = [("RPUSH", LOW, own), ("LREM", LOW, 1, own)] if rng.random() < 0.4 else []
+                has_own = not self._is_race and rng.random() < 0.4
+                before: list[Words] = [("RPUSH", LOW, own), ("LREM", LOW, 1, own)] if has_own else []
                 *_, pop = calls = await user.send(*before, ("BRPOP", *keys, 1))
                 self._pops.append(pop)
                 if all(call.is_done for call in calls) and pop.reply and pop.reply[1] == own:
                     self._overtaking.append(pop)
+
+    async def _await_turn(self, rng: Random, keys: Sequence[str]) -> bool:
+        """As `Sites.pause`. In a race, the worker of both lists comes during a push, and the other right after it."""
+        if not self._is_race:
+            return await self.sites.pause(rng, 0.1)
+        with trio.move_on_after(1):
+            await (self._pushing if HIGH in keys else self._pushed).park()
+        await trio.sleep(0.05 * rng.random() if HIGH in keys else 0)
+        return not self.sites.is_calm
 
     async def _look(self, rng: Random) -> None:
         async with plain(self.sites, rng) as user:
@@ -77,5 +98,6 @@ class Priorities(Workload):
                 continue
             seen = jobs_in(call.reply)
             for job, push in self._urgent.items():
-                if job in last_seen and job not in seen and push.precedes(call) and call.precedes(last_seen[job]):
+                was_there = push.precedes(call) or self._twins.get(job) in seen
+                if was_there and job not in seen and job in last_seen and call.precedes(last_seen[job]):
                     raise Violation(f"a job vanishes and comes back: {job!r}, {call} {last_seen[job]}")
