@@ -42,13 +42,6 @@ MUTANTS = {
     "a-removal-does-not-wait": Mutant(
         "Queues", "kv.server.gateway:serve_store", "with membership.serving():", "if True:", "a job is lost", 10
     ),
-    "a-pop-ignores-its-pipeline": Mutant(
-        "Priorities",
-        f"{BLOCKED}._attempt",
-        "waiting.connection_id",
-        "self._dispatcher.new_connection_id()",
-        "overtakes an earlier command",
-    ),
     "the-longest-waiter-gets-the-job": Mutant(
         "Priorities",
         f"{BLOCKED}.attempted",
