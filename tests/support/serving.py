@@ -80,6 +80,7 @@ async def served(autojump_clock, cluster_text, request) -> AsyncIterator[Served]
                 await nursery.start(served.run, name)
             await linked(cluster)
             await trio.sleep(4)
-            served.gateways = {name: each.dispatcher.driver.memory.clients for name, each in cluster.replicas.items()}
+            replicas = cluster.replicas.items()
+            served.gateways = {name: each.dispatcher.driver.memory.clients.serving[0] for name, each in replicas}
             yield served
         nursery.cancel_scope.cancel()

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.embedding.restart import during_incarnation
 from epaxos.kv.machine import Kv
@@ -40,6 +41,12 @@ class Counting:
         stream = await self._listener.accept()
         self.accepted += 1
         return stream
+
+
+def connect_to(listener, back=None):
+    mine, theirs = stream_pair(Wire(), back or Wire())
+    listener.calls.send_nowait(theirs)
+    return mine
 
 
 async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster_text) -> None:
@@ -172,10 +179,7 @@ async def test_a_password_of_the_program_outlasts_a_reload_and_a_removal(autojum
     config = small(cluster_text(3))
     live, listener = LiveConfig(config), Listener(config.replica("IR").client)
 
-    def call():
-        mine, theirs = stream_pair(Wire(), Wire())
-        listener.calls.send_nowait(theirs)
-        return mine
+    call = partial(connect_to, listener)
 
     async with open_cluster(config, Kv) as cluster:
         await cluster.start("CA", "VA")
@@ -201,3 +205,45 @@ async def test_the_port_closes_when_the_replica_has_ended(autojump_clock, cluste
         await cluster.stop()
         await trio.sleep(1)
     assert not listener.calls.statistics().open_receive_channels
+
+
+@pytest.mark.parametrize("reads", [False, True])
+@pytest.mark.parametrize("has_factory", [False, True])
+async def test_the_end_of_the_replica_drains_a_port_that_outlives_it(
+    autojump_clock, cluster_text, nursery, has_factory, reads
+) -> None:
+    """A reply with a job is half sent. The worker gets the rest, or the job goes back."""
+    config, job, received = Config.parse(cluster_text(3)), b"j" * 100_000, bytearray()
+    listener, slow = Listener(config.replica("CA").client), Wire()
+    slow.window_bytes, slow.delay_us = 16 * KIB, 100_000
+
+    async def read(worker) -> None:
+        received.extend(await receive_rest(worker))
+
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start("VA", "IR")
+        async with epaxos.open_replica(machine=Kv if has_factory else Kv(), **place(cluster, "CA")) as replica:
+            nursery.start_soon(partial(serve_clients, replica, [listener], limits=config.limits))
+            await ask(connect_to(listener), "rpush jobs", job)
+            await (worker := connect_to(listener, slow)).send_all(words("blpop jobs 0"))
+            if reads:
+                nursery.start_soon(read, worker)
+            await trio.sleep(0.15)
+        await trio.sleep(5)
+        assert (job in received) == reads
+        assert await Site(nursery, cluster.replicas["VA"]).ask("llen jobs") == b":%d\r\n" % (not reads)
+
+
+async def test_the_status_counts_the_clients_of_all_ports_that_serve(autojump_clock, cluster_text, nursery) -> None:
+    config, stopping = small(cluster_text(1)), trio.Event()
+    first, second = (Listener(config.replica("CA").client) for _ in range(2))
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        replica = cluster.replicas["CA"]
+        for listener, ends in (first, trio.sleep_forever), (second, stopping.wait):
+            nursery.start_soon(partial(serve_clients, replica, [listener], limits=config.limits, until=ends))
+            await ask(connect_to(listener), "ping")
+        assert replica.status()["clients"]["connected"] == 2
+        stopping.set()
+        await trio.sleep(1)
+        assert replica.status()["clients"]["connected"] == 1

@@ -19,6 +19,7 @@ import epaxos
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.blocking import Waiting
 from epaxos.kv.server.gateway import Gateway, serve_clients
+from epaxos.kv.server.gateways import Gateways
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
 from epaxos.terminal.console import run_line
@@ -176,8 +177,9 @@ class Sites(World):
 
 def _gateway_of(host: Host) -> Gateway | None:
     driver = host.replica.driver if host.replica is not None and host.is_running else None
-    gateway = None if driver is None else driver.memory.clients
-    return gateway if isinstance(gateway, Gateway) else None
+    gateways = None if driver is None else driver.memory.clients
+    serving = gateways.serving if isinstance(gateways, Gateways) else []
+    return next((each for each in serving if isinstance(each, Gateway)), None)
 
 
 def held_commands(host: Host) -> int:

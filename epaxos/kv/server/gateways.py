@@ -1,0 +1,63 @@
+"""The gateways of one replica, as its status and its memory limit see them. A program may serve several ports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, Protocol as Interface
+
+from epaxos.shell.driver import Driver
+from epaxos.shell.memory_limit import Clients
+
+_COUNTERS: Final = ("connected", "max", "refused", "evicted")
+
+
+class Counted(Clients, Interface):
+    """The part of `gateway.Gateway` that is summed up."""
+
+    def clients(self) -> dict[str, int]:
+        """Return the field `clients` of the status."""
+
+
+class Gateways:
+    """A `memory_limit.Clients` of all gateways that serve. Each may keep an equal share of the memory."""
+
+    def __init__(self) -> None:
+        self.serving: list[Counted] = []
+
+    def clients(self) -> dict[str, int]:
+        """Return the field `clients` of the status."""
+        return {name: sum(each.clients()[name] for each in self.serving) for name in _COUNTERS}
+
+    def held_bytes(self) -> int:
+        """See `memory_limit.Clients`."""
+        return sum(each.held_bytes() for each in self.serving)
+
+    def closing_bytes(self) -> int:
+        """See `memory_limit.Clients`."""
+        return sum(each.closing_bytes() for each in self.serving)
+
+    def drop_scripts(self, keep_bytes: int) -> bool:
+        """See `memory_limit.Clients`."""
+        return sum(each.drop_scripts(keep_bytes // len(self.serving)) for each in self.serving) > 0
+
+    def shed(self, keep_bytes: int) -> bool:
+        """See `memory_limit.Clients`."""
+        return sum(each.shed(keep_bytes // len(self.serving)) for each in self.serving) > 0
+
+
+@contextmanager
+def counting(driver: Driver, gateway: Counted) -> Iterator[None]:
+    """Let the status count the clients of a gateway while the block lasts, and the memory limit close them.
+
+    Otherwise a subscriber that does not read could stop all writes.
+    """
+    gateways = driver.memory.clients
+    if not isinstance(gateways, Gateways):
+        gateways = driver.memory.clients = Gateways()
+        driver.findings.clients = gateways.clients
+    gateways.serving.append(gateway)
+    try:
+        yield
+    finally:
+        gateways.serving.remove(gateway)
