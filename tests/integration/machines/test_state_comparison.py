@@ -46,6 +46,17 @@ async def test_replicas_that_differ_find_out_without_much_log(autojump_clock, ma
         assert cluster.replicas["CA"].status()["checkpoints"]["differs_from"] == ["VA"]
 
 
+async def test_backup_from_memory_does_not_replace_a_comparison(autojump_clock, make_config):
+    async with open_cluster(make_config(1), Last) as cluster:
+        await cluster.start()
+        replica = cluster.replicas["CA"]
+        await trio.sleep(30)
+        await replica.propose(b"small")
+        replica._driver.hosted.freeze_for_backup()
+        await trio.sleep(30)
+        assert replica.status()["checkpoints"]["executed"] == 2
+
+
 async def test_a_voter_that_cannot_call_out_does_not_end_the_comparisons(autojump_clock, make_config, monkeypatch):
     async with open_cluster(make_config(3), Last) as cluster:
         await cluster.start()
