@@ -98,8 +98,11 @@ class Sources:
     # -- trials
 
     def begin(self, peer: PeerId, now_us: int) -> None:
-        """Begin a peer's trial, or begin it again. A first trial allows four round trips for the window to grow."""
-        if peer in self._trials:
+        """Begin a peer's trial, or begin it again. A first trial allows four round trips for the window to grow.
+
+        A peer whose rate is forgotten gets a first trial again, since it may still be slow.
+        """
+        if peer in self._trials and self._rate(peer, now_us) != NEVER:
             self._trials[peer] = _Trial(now_us, self._trials[peer].length_us)
         else:
             self._trials[peer] = _Trial(now_us, self._trial_us + 4 * self._peers.distance_us(peer))

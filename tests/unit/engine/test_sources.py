@@ -6,7 +6,8 @@ import pytest
 
 from epaxos.engine.epochs.peers import Peers
 from epaxos.engine.epochs.sources import LOYALTY_US_MAX, Sources
-from epaxos.messages import Fetch, Part
+from epaxos.messages import Fetch, Part, Pull, Pulled
+from epaxos.testing.byhand import ByHand, set_
 from tests.support.fetching import INTACT, balance, left_behind, run
 
 SECOND_US = 1_000_000
@@ -49,6 +50,28 @@ def test_rival_is_untried_or_would_be_done_in_half_the_time(rates, share, rival)
 def test_slow_peer_is_a_rival_again_once_its_rate_is_forgotten():
     sources = judged({A: 100, B: 1}, memory_us=10 * SECOND_US)
     assert [sources.rival(A, (A, B), at_s * SECOND_US) for at_s in (10, 11)] == [None, B]
+
+
+def test_peer_whose_rate_is_forgotten_gets_a_short_trial():
+    sources = judged({A: 100}, memory_us=10 * SECOND_US)
+    for at_s, is_over in ((5, False), (20, True)):
+        sources.begin(A, at_s * SECOND_US)
+        assert sources.judge(A, (at_s + 1) * SECOND_US) == is_over
+
+
+def test_long_answer_arrives_although_the_link_drops_the_end_of_each_large_window():
+    cluster = ByHand(spare=1, batch_age_us=0, pull_part_bytes=100)
+    cluster.submit(0, set_("k", "x" * 5_000))
+    cluster.heal(SECOND_US)
+    cluster.restart(3)
+    for _ in range(200):
+        for flight in cluster.pick(Pull):
+            cluster.deliver(flight)
+        for flight in cluster.pick(Pulled)[:6]:
+            cluster.deliver(flight)
+        cluster.drop(Pulled)
+        cluster.wait(SECOND_US // 10)
+    assert cluster.states()[3] == cluster.states()[0]
 
 
 def test_trials_double_up_to_their_bound():
