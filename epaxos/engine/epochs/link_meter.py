@@ -2,10 +2,10 @@
 
     round trip = distance + time in queues
 
-The *distance* is the round trip of a ping that meets no queue. A ping has met a *queue* if it took longer than the
-distance by more than the link's *noise*. That wait is a *backlog* if it was behind this replica's own bytes, because
-the replica puts more on the link than the link carries. The difference matters to timers (R13): a far peer answers if
-it gets enough time, while a backlog may grow for as long as the load lasts.
+The *distance* is the round trip of a ping that meets no queue. A ping has met a *queue* if it took longer than others
+by more than the link's *noise*. That wait is a *backlog* if it was behind this replica's own bytes, because the replica
+puts more on the link than the link carries. The difference matters to timers (R13): a far peer answers if it gets
+enough time, while a backlog may grow for as long as the load lasts.
 
 `Engine` passes in each `Pong`, and `Peers` keeps one meter for each peer.
 """
@@ -73,7 +73,11 @@ class LinkMeter:
         self.best_us = NEVER
 
     def reading(self, peer: ReplicaId) -> Rtt:
-        """Return the event that tells a protocol of the link."""
+        """Return the event that tells a protocol of the link.
+
+        `is_queued` compares the recent pings with each other. Under load, the distance follows a slightly longer route
+        only after minutes, and recoveries must not wait for that route as if it were a queue.
+        """
         return Rtt(
             peer=peer,
             rtt_us=self.rtt_us,
@@ -81,11 +85,11 @@ class LinkMeter:
             distance_us=self.distance_us,
             least_us=self.least_us,
             noise_us=self.noise_us,
-            is_queued=self._has_met_queue(self.longest_us, self.distance_us),
+            is_queued=self._has_met_queue(self.longest_us, self.least_us),
         )
 
-    def _has_met_queue(self, rtt_us: int, distance_us: int) -> bool:
-        return rtt_us > distance_us + self.noise_us
+    def _has_met_queue(self, rtt_us: int, usual_us: int) -> bool:
+        return rtt_us > usual_us + self.noise_us
 
     def _add(self, rtt_us: int) -> None:
         """Record a round trip, and estimate the noise.

@@ -332,7 +332,7 @@ def _meter(narrator: Narrator, words: Words) -> Iterator[str]:
             raise ScenarioError(f"{LETTERS[site]} has measured no round trip to {LETTERS[peer]}")
         seen = link.reading(peer)
         times = f"distance {seen.distance_us / 1_000:g} ms, backlog {seen.backlog_us / 1_000:g} ms"
-        yield f"{LETTERS[site]} -> {LETTERS[peer]}  {times}, {'queued' if seen.is_queued else 'clear'}"
+        yield f"{LETTERS[site]} -> {LETTERS[peer]}  {times}, {'queued' if seen.is_queued else 'steady'}"
 
 
 def _hear(narrator: Narrator, words: Words) -> Iterator[str]:

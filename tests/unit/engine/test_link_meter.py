@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from epaxos.engine.epochs.link_meter import LinkMeter
+from epaxos.engine.epochs.link_meter import RECENT_PINGS, LinkMeter
 from epaxos.engine.submission import Pong
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import PeerDown
@@ -27,6 +27,14 @@ def test_round_trips_that_grow_and_shrink_under_load_are_a_backlog_before_the_ou
 def test_queue_that_grows_by_a_hundredth_with_each_ping_is_a_backlog():
     rtts_ms = [int(100 * 1.01**step) for step in range(400)]
     assert backlogs_ms(rtts_ms)[200:] == [each - 100 for each in rtts_ms[200:]]
+
+
+def test_slightly_longer_route_under_load_is_a_queue_only_for_a_few_pings():
+    meter, queued = LinkMeter(INTERNAL_LIMITS), 0
+    for rtt_us in [70_000] * 100 + [130_000] * 100:
+        meter.on_pong(Pong(1, rtt_us, sent_bytes=200_000))
+        queued += meter.reading(1).is_queued
+    assert queued == RECENT_PINGS - 1
 
 
 def test_voters_stay_near_under_load_until_their_links_break():
