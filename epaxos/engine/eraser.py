@@ -1,8 +1,8 @@
 """Stores the point of compaction, and deletes the log before it: all kinds of records, in any epoch, at one pace.
 
-`Retention` moves the point of compaction in memory. The eraser then writes the record of that point, and
-begins to delete. That record must never reach the disk after a deletion. Otherwise a power cut could leave a replica
-that offers its consumers and peers batches which it no longer has.
+`Retention` moves the point of compaction in memory. The eraser then writes the record of that point, and begins to
+delete. That record must never reach the disk after a deletion. Otherwise a power cut could leave a replica that offers
+its consumers and peers batches which it no longer has.
 
 To delete everything at once would make one long write, and every command would wait for it. So the eraser deletes one
 instance for each `LOGGED_BYTES` by which the log grows, and `limits.erased_entries` more every `STEP_US`.
