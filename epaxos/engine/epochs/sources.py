@@ -105,7 +105,10 @@ class Sources:
         if peer in self._trials and self._rate(peer, now_us) != NEVER:
             self._trials[peer] = _Trial(now_us, self._trials[peer].length_us)
         else:
-            self._trials[peer] = _Trial(now_us, self._trial_us + 4 * self._peers.distance_us(peer))
+            self._trials[peer] = _Trial(now_us, self._first_trial_us(peer))
+
+    def _first_trial_us(self, peer: PeerId) -> int:
+        return self._trial_us + 4 * self._peers.distance_us(peer)
 
     def received(self, peer: PeerId, size_bytes: int) -> None:
         """Count bytes of a peer whose trial has begun."""
@@ -139,9 +142,12 @@ class Sources:
         rivals = [peer for peer in peers if peer != source and share * self._rate(peer, now_us) > to_beat]
         return self.first(self.nearest(rivals)) if rivals else None
 
-    def ends_soon(self, source: PeerId, size_bytes: int) -> bool:
-        """True if the source, at its last rate, sends that much before a rival's trial would be over."""
-        return source in self._rates and size_bytes * 1_000_000 <= self._rates[source][0] * self._trial_us
+    def ends_soon(self, source: PeerId, size_bytes: int, rival: PeerId) -> bool:
+        """True if the source, at its last rate, sends that much so soon that the rival's trial could save little.
+
+        A rival that loses has sent its parts in vain. With several of them, a short fetch would cost twice its bytes.
+        """
+        return size_bytes * 1_000_000 <= FASTER * self._rates[source][0] * self._first_trial_us(rival)
 
     def has_won(self, rival: PeerId, source: PeerId, now_us: int, share: float) -> bool:
         """True if a rival would beat the source even if it sent nothing in the rest of its trial.

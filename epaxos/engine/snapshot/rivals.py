@@ -64,9 +64,10 @@ class Rivals:
 
     def among(self, peers: Iterable[PeerId], source: PeerId, transfer: Transfer, now_us: int) -> PeerId | None:
         """Return the peer that should get a trial now, if any."""
-        if self._rival is not None or self.sources.ends_soon(source, transfer.missing_bytes):
+        if self._rival is not None:
             return None
-        return self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
+        rival = self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
+        return None if rival is None or self.sources.ends_soon(source, transfer.missing_bytes, rival) else rival
 
     def try_out(self, rival: PeerId, offered: Transfer, now_us: int) -> Requests:
         """Begin the trial of a rival, and return the first requests to it."""
