@@ -143,10 +143,7 @@ class Sources:
         return self.first(self.nearest(rivals)) if rivals else None
 
     def ends_soon(self, source: PeerId, size_bytes: int, rival: PeerId) -> bool:
-        """True if the source, at its last rate, sends that much so soon that the rival's trial could save little.
-
-        A rival that loses has sent its parts in vain. With several of them, a short fetch would cost twice its bytes.
-        """
+        """True if the source, at its last rate, sends that much so soon that the rival's trial could save little."""
         return size_bytes * 1_000_000 <= FASTER * self._rates[source][0] * self._first_trial_us(rival)
 
     def has_won(self, rival: PeerId, source: PeerId, now_us: int, share: float) -> bool:

@@ -2,7 +2,7 @@
 
 All parts of a snapshot come from one source, so a change of source wastes what has arrived. A *rival* therefore gets
 its trial (`epochs/sources.py`) while the transfer goes on: it sends parts of its own snapshot, which stay in memory.
-If the rival is no faster, or never makes an offer, nothing is lost. If it wins, its transfer replaces the source's. No
+If the rival is no faster, or never makes an offer, no time is lost. If it wins, its transfer replaces the source's. No
 peer wins twice in one fetch, so the fetch ends.
 
 `SnapshotTransfer` passes in the offers and the parts, and sends the requests.
@@ -22,6 +22,11 @@ from epaxos.messages import Part
 TRIAL_BYTES_MAX: Final = 16 << 20
 """A rival is asked for no further part once this much of its snapshot is in memory. So a source that sends over half of
 this in a first trial is never left."""
+WASTED_SHARE: Final = 1 / 6
+"""No further rival is tried once those that lost have sent this share of the snapshot.
+
+Slow rivals send little, so the search goes on past them. Among equal peers, it would otherwise double a short fetch.
+"""
 
 
 class Rival(NamedTuple):
@@ -46,6 +51,7 @@ class Rivals:
         self._used: set[PeerId] = set()
         """The peers that have been the source."""
         self._rival: Rival | None = None
+        self._wasted_bytes = 0
 
     def begin(self, source: PeerId, now_us: int) -> None:
         """Record that a transfer from `source` begins."""
@@ -59,12 +65,13 @@ class Rivals:
         if self._rival is None:
             return is_judged
         if self.sources.judge(self._rival.peer, now_us):
+            self._wasted_bytes += self._rival.transfer.size_bytes
             self._rival = None
         return self._rival is None
 
     def among(self, peers: Iterable[PeerId], source: PeerId, transfer: Transfer, now_us: int) -> PeerId | None:
         """Return the peer that should get a trial now, if any."""
-        if self._rival is not None:
+        if self._rival is not None or self._wasted_bytes > WASTED_SHARE * transfer.manifest.size_bytes:
             return None
         rival = self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
         return None if rival is None or self.sources.ends_soon(source, transfer.missing_bytes, rival) else rival

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import zip_longest
+
 from epaxos.testing.invariants.base import FinalState, Invariant
 
 STATES_MAX = 3
 """How often a replica may be sent the state while it catches up. A newer snapshot may replace one in transfer."""
+TRIED_STATES_MAX = 2
+"""How much the rivals of all those transfers may send in their trials, in states."""
 LOG_BYTES_MAX = 1_000_000
 """The allowance for all other messages. The whole log of a run has some tens of kilobytes."""
 
@@ -31,9 +35,11 @@ class CatchUp(Invariant):
 
     def finished(self, final: FinalState) -> None:
         state_bytes = sum(map(len, self.record.padding))
-        for replica, sent in enumerate(final.catch_up_bytes):
-            if sent > STATES_MAX * state_bytes + LOG_BYTES_MAX:
+        for replica, (total, tried) in enumerate(zip_longest(final.catch_up_bytes, final.trial_bytes, fillvalue=0)):
+            if (sent := total - tried) > STATES_MAX * state_bytes + LOG_BYTES_MAX:
                 raise self.no(f"replica {replica} was sent {sent} bytes to catch up with a state of {state_bytes}")
+            if tried > TRIED_STATES_MAX * state_bytes:
+                raise self.no(f"the rivals of replica {replica} sent {tried} bytes of a state of {state_bytes}")
         if final.lagging:
             reached = {replica: frontier.watermark for replica, frontier in final.frontiers.items()}
             raise self.no(f"replicas {final.lagging} never caught up; executed: {reached}")
