@@ -50,6 +50,11 @@ def corrupt_briefly(cluster, i, key):
     assert key not in pending(cluster, i)
 
 
+def is_stored(cluster, i, key):
+    disk = cluster.sites[i].disk
+    return is_corrupt(disk, key) or disk.get(key) is not None
+
+
 def pending(cluster, i):
     return set(cluster.sites[i].engine.repair.pending)
 
@@ -72,6 +77,9 @@ def damage_some(cluster, i, rng):
     for key in rng.sample(keys, rng.randrange(1, 3)):
         if rng.random() < 0.5:
             corrupt_briefly(cluster, i, key)
+        if not is_stored(cluster, i, key):  # the repair of the other record has deleted it
+            assert cluster.sites[i].engine.repair._is_garbage(key), f"{key!r} is needed, and was deleted"
+            continue
         corrupt(cluster, i, key)
         assert is_reported(cluster, i, key), f"the damage to {key!r} is ignored"
         yield key
@@ -116,7 +124,8 @@ def run_seed(seed):
     for i in range(3):
         cluster.restart(i)
     for i, key in damaged:
-        assert cluster.sites[i].engine.repair._is_garbage(key), f"seed {seed}: the repair was not stored"
+        is_gone = not is_stored(cluster, i, key)  # as in an ended epoch that compaction has not left yet
+        assert is_gone or cluster.sites[i].engine.repair._is_garbage(key), f"seed {seed}: the repair was not stored"
     run(cluster, 8)
     for i in range(3):
         acknowledged = [key for key, waiter in written.items() if waiter.replies]
@@ -136,6 +145,8 @@ def test_the_repair_test_catches_a_repair_that_is_reported_before_it_is_durable(
         return step(self, now_us) and None
 
     monkeypatch.setattr(repair.Repair, "step", on_compaction)
+    # As under a package's protocol. Otherwise the compaction would be stored before the next step of the repair.
+    monkeypatch.setattr("epaxos.engine.eraser.Eraser._awaits_execution", lambda self: True)
     with pytest.raises(AssertionError, match="was not stored"):
         for seed in range(20):
             run_seed(seed)

@@ -181,7 +181,7 @@ async def test_position_of_another_cluster_is_refused_only_by_a_replica_with_a_q
 
 
 @pytest.mark.trio
-async def test_position_of_all_keys_skips_no_retained_entry_after_a_fetch(autojump_clock, cluster_text):
+async def test_position_of_all_keys_skips_no_retained_entry_after_a_fetch(autojump_clock, cluster_text, monkeypatch):
     async with running(small(cluster_text(3), log_bytes=1000 * KIB), lambda: PlainLog) as cluster:
         await cluster.stop("CA")
         cluster.files["CA"] = small(cluster_text(3), log_bytes=0)
@@ -195,6 +195,8 @@ async def test_position_of_all_keys_skips_no_retained_entry_after_a_fetch(autoju
         cluster.network.heal()
         cluster.network.cut("IR", "VA")  # or VA might send its log before the fetch begins
         await until(lambda: cluster.events("IR", "fetching"))
+        # On a new link, IR asks for the decisions that it lacks. Those of VA would race with its offer.
+        monkeypatch.setattr("epaxos.protocols.epaxos.query.Query.catch_up", lambda *_: None)
         cluster.network.heal()
         now = await ir.position()
         assert cluster.events("IR", "state_fetched") and await payloads(ir, now) == ""
