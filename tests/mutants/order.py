@@ -75,7 +75,11 @@ _ROWS: Final = (
         "a-stale-read-in-its-connection",
         "expired-and-served",
         "a stale read returns an expired key",
-        ("epaxos.engine.apply.replies", "time_ms=batch.time_ms, version", "version"),
+        (
+            "epaxos.engine.apply.replies",
+            "batch.with_commands(_command(batch, missed.at))",
+            "Batch.of(batch.name, _command(batch, missed.at))",
+        ),
     ),
     (
         "a-probe-beside-a-hung-disk",

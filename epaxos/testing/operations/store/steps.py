@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -14,6 +12,7 @@ import trio
 
 from epaxos.client import Client
 from epaxos.config import Config
+from epaxos.runtime.unix import signal
 from epaxos.testing.operations import aftermath, faults
 from epaxos.testing.operations.ledger import Caller, Violation
 from epaxos.testing.operations.store import troubles
@@ -123,7 +122,6 @@ def _bounded() -> Iterator[None]:
     def give_up(*arguments: object) -> NoReturn:
         raise Violation(f"a seed does not end within {PROCESSOR_S_MAX} s of processor time")
 
-    assert sys.platform != "win32"
     before = signal.signal(signal.SIGVTALRM, give_up)
     signal.setitimer(signal.ITIMER_VIRTUAL, PROCESSOR_S_MAX, 1)
     try:
