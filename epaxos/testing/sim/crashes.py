@@ -104,7 +104,7 @@ class Aimed:
         elif what == "pause":
             other.pause(cluster.now_us + lasts_us)
         elif what == "jump":
-            other.jump(between(rng, -_SKEW_US, _SKEW_US))
+            other.jump(0 if cluster.has_exact_clocks else between(rng, -_SKEW_US, _SKEW_US))
         else:
             cluster.lose_sent(other)
             if what == "crash":
