@@ -10,6 +10,8 @@ STATES_MAX = 3
 """How often a replica may be sent the state while it catches up. A newer snapshot may replace one in transfer."""
 TRIED_STATES_MAX = 2
 """How much the rivals of all those transfers may send in their trials, in states."""
+KEYS_BYTES_MAX = 100_000
+"""The allowance for the keys in their snapshots. The size of a state counts only its padding."""
 LOG_BYTES_MAX = 1_000_000
 """The allowance for all other messages. The whole log of a run has some tens of kilobytes."""
 
@@ -38,7 +40,7 @@ class CatchUp(Invariant):
         for replica, (total, tried) in enumerate(zip_longest(final.catch_up_bytes, final.trial_bytes, fillvalue=0)):
             if (sent := total - tried) > STATES_MAX * state_bytes + LOG_BYTES_MAX:
                 raise self.no(f"replica {replica} was sent {sent} bytes to catch up with a state of {state_bytes}")
-            if tried > TRIED_STATES_MAX * state_bytes:
+            if tried > TRIED_STATES_MAX * state_bytes + KEYS_BYTES_MAX:
                 raise self.no(f"the rivals of replica {replica} sent {tried} bytes of a state of {state_bytes}")
         if final.lagging:
             reached = {replica: frontier.watermark for replica, frontier in final.frontiers.items()}
