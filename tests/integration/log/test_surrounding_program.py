@@ -296,7 +296,7 @@ async def test_replica_failed_is_logged_only_for_a_running_replica(alone, caplog
         await fail("start")
         async with bare_nursery() as nursery:
             nursery.start_soon(fail, "replica")
-            yield MagicMock(_retries=AsyncMock())
+            yield MagicMock(_retries=AsyncMock(), dispatcher=MagicMock(drain_front_ends=AsyncMock()))
 
     async def program():
         async with alone(epaxos.VersionedMachine, log=logging.getLogger("program")):
