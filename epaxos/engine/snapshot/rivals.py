@@ -74,7 +74,9 @@ class Rivals:
         if self._rival is not None or self._wasted_bytes > WASTED_SHARE * transfer.manifest.size_bytes:
             return None
         rival = self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
-        return None if rival is None or self.sources.ends_soon(source, transfer.missing_bytes, rival) else rival
+        # A trial is in vain if the source is nearly done, or so fast that no rival could beat it within its bound.
+        size_bytes = min(transfer.missing_bytes, TRIAL_BYTES_MAX)
+        return None if rival is None or self.sources.ends_soon(source, size_bytes, rival) else rival
 
     def try_out(self, rival: PeerId, offered: Transfer, now_us: int) -> Requests:
         """Begin the trial of a rival, and return the first requests to it."""
