@@ -108,7 +108,7 @@ async def far(world, meter):
     await load(1)
     with meter.counting("far write", 2 * WRITES_PER_S):
         await load(2)
-    await world.run_for(3 * SECOND_US)
+    await world.run_for(15 * SECOND_US)  # the cluster chooses its fixed quorum, which it does only once
     with meter.counting("idle second", 5 * len(world.sites)):
         await world.run_for(5 * SECOND_US)
 

@@ -30,7 +30,7 @@ from epaxos.protocols.epaxos.kinds import members, options_of
 from epaxos.protocols.epaxos.messages import Survey, SurveyOK
 from epaxos.protocols.epaxos.peer_hints import NEAR_US
 from epaxos.protocols.epaxos.state import State
-from epaxos.protocols.interface import NOTHING, ProtocolConfig, Reconfigure
+from epaxos.protocols.interface import NOTHING, ProtocolConfig, Reconfigure, Rtt
 from epaxos.quorums import quorums
 
 SURVEY_US: Final = 10_000_000
@@ -198,6 +198,15 @@ class Chooser:
             state.send(state.others, Survey(epoch=EPOCH), NOTHING)  # measurements need no disk
         else:
             self._unhappy_us = None
+
+    def measured(self, rtt: Rtt) -> None:
+        """Count the idle time of a new cluster at each ping of a distant peer, and begin the survey when it is due.
+
+        Ticks are too rare for that: an idle replica with a peer at 1.5 s has one in 24 s. The first commands would
+        come before the choice, and wait for the end of the epoch.
+        """
+        if rtt.least_us >= APART_US and self._is_bootstrapping():
+            self.tick()
 
     def _is_bootstrapping(self) -> bool:
         """True if a new cluster should get its fixed quorum now, while the end of the epoch delays no command.

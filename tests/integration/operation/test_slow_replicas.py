@@ -11,8 +11,9 @@ from trio.testing import MockClock
 from epaxos.cli.status import troubles
 from epaxos.client import Client
 from epaxos.observe.health import Health
+from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.support.cluster import Cluster, running, until
+from tests.support.cluster import Cluster, History, linked, running, until
 from tests.support.members import put
 from tests.support.silence import World, world
 
@@ -167,3 +168,13 @@ async def test_a_new_cluster_far_apart_chooses_a_core_once(autojump_clock: MockC
         await cluster.replicas["CA"].switch_protocol("epaxos")
         await trio.sleep(20)
         assert [replica.status()["epoch"] for replica in cluster.replicas.values()] == [3] * 3
+
+
+async def test_a_new_cluster_chooses_its_fixed_quorum_between_idle_ticks(autojump_clock, make_config):
+    """At round trips of a second, an idle replica ticks only every 16 s."""
+    async with open_cluster(make_config(3), History) as cluster:
+        cluster.network.delay(us=500_000)
+        await cluster.start()
+        await linked(cluster)
+        await trio.sleep(12)
+        assert all(replica.status()["detail"]["core"] for replica in cluster.replicas.values())
