@@ -69,7 +69,7 @@ class FunctionRead(Generic[T]):
         """Lay the caller's variables over a copy of the replica's, and call the function.
 
         Both copies are shallow, and `decimal` changes its settings in place. So the function gets its own copy of the
-        machine's settings. It computes as `apply` does, and a precision that it sets reaches nobody else.
+        machine's settings. It computes as `apply` does, and `apply` and the caller keep their own precision.
         """
         numbers = decimal.getcontext().copy()
         for variable, value in self._callers.items():
