@@ -26,6 +26,7 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.ids import BatchNumber
 from epaxos.kv.fencing import TAKE
 from epaxos.kv.machine import Kv
+from epaxos.kv.saved import load_records
 from epaxos.kv.server.gateway import Gateway
 from epaxos.machines.opaque import OpaqueMachine, opaque_command
 from epaxos.packing import count_engine_entries, pack_commands
@@ -38,6 +39,7 @@ from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import WITHIN_S
 from tests.support.backups import back_up, configure, opened
 from tests.support.cluster import History
+from tests.support.kv import command
 
 __all__ = ["configure"]  # the fixture
 
@@ -408,3 +410,25 @@ async def test_a_restored_cluster_has_the_cluster_version_of_its_backup(configur
     async with running(restored(configure(2)), "new") as replicas:
         await until(lambda: [each.cluster_version for each in replicas.values()] == [NEWEST_VERSION] * 2)
         assert await states(replicas) == [[b"one"]] * 2
+
+
+@pytest.mark.trio
+async def test_the_times_of_keys_reach_every_replica_of_a_restored_cluster(configure):
+    """The backup has the time of `lock` in its snapshot, and that of `stream` in its log."""
+
+    async def ask(replica, text):
+        return await replica.dispatcher.ask_packed(pack_commands(replica.config.secret, [command(text)]))
+
+    async with opened(configure(1), "CA", "old", Kv) as replica:
+        await until(lambda: replica.cluster_version == NEWEST_VERSION)
+        await ask(replica, "set lock v ex 3600")
+        await replica.snapshot(fresh=True)
+        await ask(replica, "xadd stream * f v")
+        assert (await replica.backup("backup"))["snapshot"]
+        before = load_records(replica.machine.save())
+    assert before.times.keys() == {b"lock", b"stream"}
+    async with running(restored(configure(2)), "new", CA=Kv, VA=Kv) as replicas:
+        for each in replicas.values():
+            assert await ask(each, "get lock") == b"$1\r\nv\r\n"
+            after = load_records(each.machine.save())
+            assert (after.times, after.expires) == (before.times, before.expires)
