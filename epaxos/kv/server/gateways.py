@@ -55,9 +55,11 @@ def counting(driver: Driver, gateway: Counted) -> Iterator[None]:
     gateways = driver.memory.clients
     if not isinstance(gateways, Gateways):
         gateways = driver.memory.clients = Gateways()
-        driver.findings.clients = gateways.clients
+    driver.findings.clients = gateways.clients
     gateways.serving.append(gateway)
     try:
         yield
     finally:
         gateways.serving.remove(gateway)
+        if not gateways.serving:  # an alert would take 0 of 0 connections for a full port
+            driver.findings.clients = None

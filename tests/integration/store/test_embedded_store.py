@@ -235,15 +235,16 @@ async def test_the_end_of_the_replica_drains_a_port_that_outlives_it(
 
 
 async def test_the_status_counts_the_clients_of_all_ports_that_serve(autojump_clock, cluster_text, nursery) -> None:
-    config, stopping = small(cluster_text(1)), trio.Event()
-    first, second = (Listener(config.replica("CA").client) for _ in range(2))
+    config = small(cluster_text(1))
+    ports = {Listener(config.replica("CA").client): trio.Event() for _ in range(2)}
     async with open_cluster(config, Kv) as cluster:
         await cluster.start()
         replica = cluster.replicas["CA"]
-        for listener, ends in (first, trio.sleep_forever), (second, stopping.wait):
-            nursery.start_soon(partial(serve_clients, replica, [listener], limits=config.limits, until=ends))
+        for listener, stopping in ports.items():
+            nursery.start_soon(partial(serve_clients, replica, [listener], limits=config.limits, until=stopping.wait))
             await ask(connect_to(listener), "ping")
-        assert replica.status()["clients"]["connected"] == 2
-        stopping.set()
-        await trio.sleep(1)
-        assert replica.status()["clients"]["connected"] == 1
+        for connected, stopping in zip((2, 1), ports.values(), strict=True):
+            assert replica.status()["clients"]["connected"] == connected
+            stopping.set()
+            await trio.sleep(1)
+        assert "clients" not in replica.status()
