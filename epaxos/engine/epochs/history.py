@@ -193,7 +193,7 @@ class EpochLog:
         """Return the records of `Erases.erase`, for an epoch whose protocol no longer runs.
 
         The protocol may have to read the end of its log for that. If a record is damaged there, nothing is deleted
-        until compaction has passed the whole epoch. Nobody else may need that record, so it must not stop the replica.
+        until compaction has passed the whole epoch. The replica must not stop for a record that it may never need.
         """
         try:
             protocol = None if epoch.number == self._unerasable else self.protocol(epoch)
