@@ -102,7 +102,7 @@ class Sources:
 
         A peer whose rate is forgotten gets a first trial again, since it may still be slow.
         """
-        if peer in self._trials and self._rate(peer, now_us) != NEVER:
+        if peer in self._trials and self.rate(peer, now_us) != NEVER:
             self._trials[peer] = _Trial(now_us, self._trials[peer].length_us)
         else:
             self._trials[peer] = _Trial(now_us, self._first_trial_us(peer))
@@ -139,7 +139,7 @@ class Sources:
         if source not in self._rates:
             return None
         to_beat = FASTER * self._rates[source][0]
-        rivals = [peer for peer in peers if peer != source and share * self._rate(peer, now_us) > to_beat]
+        rivals = [peer for peer in peers if peer != source and share * self.rate(peer, now_us) > to_beat]
         return self.first(self.nearest(rivals)) if rivals else None
 
     def ends_soon(self, source: PeerId, size_bytes: int, rival: PeerId) -> bool:
@@ -155,7 +155,7 @@ class Sources:
         to_beat = max(self._rates[source][0], self._trials[source].rate(now_us))
         return share * trial.rate(trial.since_us + trial.length_us) > FASTER * to_beat
 
-    def _rate(self, peer: PeerId, now_us: int) -> int:
+    def rate(self, peer: PeerId, now_us: int) -> int:
         """Return a peer's last rate. An untried peer counts as faster than any."""
         rate, at_us = self._rates.get(peer, (NEVER, now_us))
         return rate if now_us - at_us < self._memory_us else NEVER

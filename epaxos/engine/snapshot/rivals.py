@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.epochs.sources import Sources
+from epaxos.engine.epochs.sources import FASTER, Sources
 from epaxos.engine.snapshot.fetch import Requests, Transfer
 from epaxos.ids import PeerId
 from epaxos.messages import Part
@@ -26,6 +26,7 @@ WASTED_SHARE: Final = 1 / 6
 """No further rival is tried once those that lost have sent this share of the snapshot.
 
 Slow rivals send little, so the search goes on past them. Among equal peers, it would otherwise double a short fetch.
+The search resumes if the source becomes so slow that one of the losers would now beat it.
 """
 
 
@@ -52,6 +53,8 @@ class Rivals:
         """The peers that have been the source."""
         self._rival: Rival | None = None
         self._wasted_bytes = 0
+        self._losers_rate = 0
+        """The most bytes a second with which a rival has lost."""
 
     def begin(self, source: PeerId, now_us: int) -> None:
         """Record that a transfer from `source` begins."""
@@ -66,12 +69,15 @@ class Rivals:
             return is_judged
         if self.sources.judge(self._rival.peer, now_us):
             self._wasted_bytes += self._rival.transfer.size_bytes
+            self._losers_rate = max(self._losers_rate, self.sources.rate(self._rival.peer, now_us))
             self._rival = None
         return self._rival is None
 
     def among(self, peers: Iterable[PeerId], source: PeerId, transfer: Transfer, now_us: int) -> PeerId | None:
         """Return the peer that should get a trial now, if any."""
-        if self._rival is not None or self._wasted_bytes > WASTED_SHARE * transfer.manifest.size_bytes:
+        is_spent = self._wasted_bytes > WASTED_SHARE * transfer.manifest.size_bytes
+        has_slowed = _share(transfer) * self._losers_rate > FASTER * self.sources.rate(source, now_us)
+        if self._rival is not None or (is_spent and not has_slowed):
             return None
         rival = self.sources.rival(source, (peer for peer in peers if peer not in self._used), now_us, _share(transfer))
         # A trial is in vain if the source is nearly done, or so fast that no rival could beat it within its bound.

@@ -94,6 +94,30 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
         assert cluster.events(thin, "change_postponed") or cluster.events(healthy, "change_postponed")
 
 
+@pytest.mark.slow
+async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(autojump_clock):
+    async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
+        cluster,
+        (*peers, returning),
+    ):
+        await cluster.stop(returning)
+        for _ in range(6):
+            await cluster.replicas[peers[0]].propose(b"large".ljust(700_000), writes=[b"large"])
+        await trio.sleep(5)
+        for name in peers:
+            cluster.network.wire(name, returning).bytes_per_s = 14 * MBIT
+        cluster.launch(returning)
+
+        def sources():
+            return [name for name in peers if f"MB from {name}" in str(cluster.events(returning, "fetching"))]
+
+        await until(sources)
+        await trio.sleep(1)
+        cluster.network.wire(*sources(), returning).bytes_per_s = MBIT // 2
+        await until(lambda: sources() == peers or returning in cluster.failures)
+        assert sources() == peers
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.long) for seed in range(1, 61)]
 )
