@@ -7,6 +7,7 @@ import itertools
 import pytest
 import trio
 
+from epaxos.engine.snapshot import rivals
 from tests.support.bursts import MBIT, Counts, regions, succeeds
 from tests.support.cluster import until
 from tests.support.thin import THIN_TRANSFER_S, TRANSFERS, Scene, draw, play
@@ -60,7 +61,8 @@ class Heavy(Counts):
 
 
 @pytest.mark.slow
-async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock):
+async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock, monkeypatch):
+    monkeypatch.setattr(rivals, "TRIAL_BYTES_MAX", 0)  # or the fetch would move to the healthy site, and end at once
     async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
         cluster,
         names,
