@@ -146,7 +146,9 @@ class Life:
             before_bytes = case.log_mib * MIB
         await self._load(before_bytes)
         await self._begin_event()
-        await self._load(total_bytes - before_bytes, grows=case.event == "growth")
+        is_serving = await self._load(total_bytes - before_bytes, grows=case.event == "growth")
+        if not is_serving and not self.outcomes["no_room"]:
+            raise Broken("reserve: writes fail, and none was refused for lack of space")
         await self._end_event()
         if case.disk == "manual" and case.event not in OUTGROWS and self.outcomes["no_room"]:
             raise Broken("room: a disk of the manual's size has refused a write")
