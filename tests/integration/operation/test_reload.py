@@ -280,7 +280,7 @@ async def test_an_invalid_file_takes_no_replica_out_and_asks_for_no_reload(world
 async def test_a_reload_does_not_wait_for_a_pipe(cluster_text, tmp_path, monkeypatch) -> None:
     os.mkfifo(pipe := tmp_path / "password")
     text = cluster_text(1) + user("ops", "admin", f'{{ file = "{pipe}" }}')
-    monkeypatch.setattr(replica, "_room_for_clients", lambda config, log: 1)
+    monkeypatch.setattr(replica, "room_for_clients", lambda config, log: 1)
     reloads = replica.Reloads(Config.parse(cluster_text(1)), "CA", lambda: Config.parse(text), Log("CA"))
     with monkeypatch.context() as patch:
         patch.setattr(replica, "READ_WITHIN_S", 0.1)

@@ -16,6 +16,7 @@ from epaxos.config.reload import LiveConfig
 from epaxos.embedding.restart import during_incarnation
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
+from epaxos.runtime import system
 from epaxos.shell import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
@@ -248,3 +249,24 @@ async def test_the_status_counts_the_clients_of_all_ports_that_serve(autojump_cl
             stopping.set()
             await trio.sleep(1)
         assert "clients" not in replica.status()
+
+
+@pytest.mark.parametrize("files_max", [1 << 20, 400, 10])
+async def test_the_limit_on_open_files_is_raised_for_the_clients(
+    autojump_clock, cluster_text, nursery, monkeypatch, files_max
+) -> None:
+    asked = []
+
+    def allow_files(wanted: int) -> int:
+        asked.append(wanted)
+        return min(wanted, files_max)
+
+    monkeypatch.setattr(system, "allow_files", allow_files)
+    config = Config.parse(cluster_text(1))
+    limits = replace(config.limits, connections=20_000)
+    listener = Listener(config.replica("CA").client)
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        nursery.start_soon(partial(serve_clients, cluster.replicas["CA"], [listener], limits=limits))
+        await expect(connect_to(listener), "set a 1", replies=b"+OK\r\n")
+    assert max(asked, default=0) > limits.connections
