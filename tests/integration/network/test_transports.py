@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections import deque
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -10,6 +11,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from epaxos.client import Client
 from epaxos.kv.server import gateway as gateways
 from epaxos.kv.server.gateway import TOO_MANY_CLIENTS, Gateway
 from epaxos.net import tcp
@@ -307,3 +309,52 @@ async def test_a_port_keeps_its_limits_and_gets_its_places_back(securities, monk
                 await fill_and_empty(case, port)
         pairs.count(**case)
     pairs.check()
+
+
+# -------------------------------------------------------------------------------------------- clients that stop waiting
+
+
+@asynccontextmanager
+async def queue_port(security):
+    """Yield a gateway that the loop carries, and its listener."""
+    async with await listener() as listening, carrying("loop") as (carries, nursery):
+        replica = FakeReplica()
+        replica.tls = security.port()
+        gateway = Gateway(replica, security.config.limits, carry=carries)
+        nursery.start_soon(gateway.blocked_clients.run)
+        nursery.start_soon(trio.serve_listeners, gateway.serve, [listening])
+        yield gateway, listening
+
+
+@pytest.mark.parametrize("kind", ["plain", "tls"])
+async def test_no_element_goes_to_a_client_that_left_during_the_turn_of_its_pop(securities, monkeypatch, kind):
+    async with queue_port(securities[kind]) as (gateway, listening), connect(listening) as under:
+        worker = await securities[kind].call(under, b"RPUSH jobs job\r\n")
+        assert await receive(worker, 4) == b":1\r\n"
+        replica = gateway.replica
+        answer = replica.answer
+
+        def answer_too_late(at):
+            under.socket.close()
+            answer(at)
+
+        monkeypatch.setattr(replica, "answer", answer_too_late)
+        await worker.send_all(b"BLPOP jobs 0\r\n")
+        await eventually(lambda: gateway.connections == 0 and not gateway.blocked_clients.holds_elements)
+        assert list(replica.notifications.look(b"jobs") or ()) == [b"job"]
+
+
+async def test_a_native_client_withdraws_its_pop_although_a_forked_child_has_the_socket(securities):
+    async with queue_port(securities["plain"]) as (gateway, listening), AsyncExitStack() as child:
+
+        async def connect_and_fork(address):
+            stream = connect(listening)
+            child.callback(os.close, os.dup(stream.socket.fileno()))
+            return stream
+
+        async with Client(FakeReplica.config, retry_ms=0, connect=connect_and_fork, connect_timeout_ms=600_000) as kv:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(kv.execute, "BLPOP", "jobs", 0)
+                await eventually(lambda: len(gateway.blocked_clients) == 1)
+                nursery.cancel_scope.cancel()
+            await eventually(lambda: len(gateway.blocked_clients) == 0)
