@@ -97,6 +97,16 @@ def test_set_back_replaces_a_time_from_wrong_clocks(machine, renewal):
 
 
 @both
+def test_a_time_from_wrong_clocks_does_not_end_a_key_that_a_transaction_renames(machine):
+    run(kv := machine(), T + DAY_MS, "set count 0 ex 6")
+    run(kv, T, "set new v ex 5")
+    swap = multi("rename new k", "incr count")
+    assert kv.finds_later(packed(swap), T + 1_000)
+    kv.apply_batch(batch(T, swap).set_back(), ())
+    assert ends(kv)["k"] == 5_000
+
+
+@both
 def test_finds_later_ignores_plain_commands_and_other_keys_and_survives_a_load(machine):
     run(kv := machine(), T + DAY_MS, "set k v ex 6")
     (loaded := machine()).load(kv.freeze())
