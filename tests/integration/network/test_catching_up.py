@@ -15,7 +15,8 @@ from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked
 
-pytestmark = [pytest.mark.trio, pytest.mark.slow, pytest.mark.parametrize("protocol", ["epaxos", "raft"])]
+pytestmark = [pytest.mark.trio, pytest.mark.slow]
+each_protocol = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 
 MB = 1_000_000
 
@@ -76,6 +77,7 @@ async def come_back(cluster: VirtualCluster[Padded], writes_per_s: int) -> tuple
     return trio.current_time() - began_s, sent_bytes() - before_bytes
 
 
+@each_protocol
 async def test_a_snapshot_fetch_uses_the_bandwidth_of_the_link(
     cluster_text: ClusterText, protocol: str, autojump_clock: MockClock
 ) -> None:
@@ -88,6 +90,7 @@ async def test_a_snapshot_fetch_uses_the_bandwidth_of_the_link(
         assert "of 100.0 MB from " in cluster.events("IR", "fetching")[0]["text"]
 
 
+@each_protocol
 @pytest.mark.parametrize("sizes", [[500_000] * 16, [*[100] * 20, *[100_000] * 20] * 4], ids=["large", "mixed"])
 async def test_catch_up_sends_the_log_over_a_slow_link_only_once(
     cluster_text: ClusterText, protocol: str, sizes: list[int], autojump_clock: MockClock
@@ -96,3 +99,24 @@ async def test_catch_up_sends_the_log_over_a_slow_link_only_once(
         await miss(cluster, sizes, MB // 2)
         took_s, sent_bytes = await come_back(cluster, 5)
         assert took_s < 2 * sum(sizes) / (MB // 2) and sent_bytes < 1.25 * cluster.machines["CA"].size_bytes
+
+
+@pytest.mark.parametrize(("bytes_per_s", "size_bytes"), [(MB // 8, 50_000), (MB // 20, 25_000)])
+async def test_catch_up_leaves_a_coordinator_with_a_narrow_link(
+    cluster_text: ClusterText, bytes_per_s: int, size_bytes: int, autojump_clock: MockClock
+) -> None:
+    async with open_cluster(configured(cluster_text(3), "epaxos"), Padded) as cluster:
+        await miss(cluster, [size_bytes] * 200, bytes_per_s)
+        cluster.network.wire("VA", "IR").bytes_per_s = None
+        await cluster.start("IR")
+        await trio.sleep(30)
+        assert cluster.machines["IR"].size_bytes == 200 * size_bytes
+
+
+async def test_catch_up_that_changes_its_peer_fills_its_own_narrow_links_with_no_copies(
+    cluster_text: ClusterText, autojump_clock: MockClock
+) -> None:
+    async with open_cluster(configured(cluster_text(3), "epaxos"), Padded) as cluster:
+        await miss(cluster, [50_000] * 120, MB // 8)
+        took_s, sent_bytes = await come_back(cluster, 1)
+        assert took_s < 70 and sent_bytes < 1.25 * cluster.machines["CA"].size_bytes
