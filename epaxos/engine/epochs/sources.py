@@ -6,7 +6,7 @@ whose links carry 2 Mbit/s. C does not vote meanwhile, so B would have to commit
 
 Pings cannot tell an idle narrow link from a wide one, so the transfer itself is the measurement. A *trial* is a period
 in which a peer sends as fast as it can. After each trial of the source, a *rival* gets a turn: a peer that is untried,
-or was much faster. If this replica's own link is the narrow one, each peer is tried once, and the search ends.
+or was much faster. If this replica's own link is the narrow one, each peer is tried once, and the search rests.
 """
 
 from __future__ import annotations

@@ -28,6 +28,11 @@ WASTED_SHARE: Final = 1 / 6
 Slow rivals send little, so the search goes on past them. Among equal peers, it would otherwise double a short fetch.
 The search resumes if the source becomes so slow that one of the losers would now beat it.
 """
+MEMORY_US: Final = 300_000_000
+"""A rival that has lost is tried again after this time, since its link, or this replica's own, may have recovered.
+
+Each trial costs at least a window of parts. Frequent trials would take much of a narrow link from the source.
+"""
 
 
 class Rival(NamedTuple):
@@ -48,7 +53,7 @@ class Rivals:
     """The sources of one fetch, and the rival that is on trial."""
 
     def __init__(self, peers: Peers, trial_us: int) -> None:
-        self.sources = Sources(peers, trial_us)
+        self.sources = Sources(peers, trial_us, MEMORY_US)
         self._used: set[PeerId] = set()
         """The peers that have been the source."""
         self._rival: Rival | None = None

@@ -120,6 +120,26 @@ async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(au
         assert sources() == peers
 
 
+@pytest.mark.slow
+async def test_fetch_tries_a_peer_again_whose_link_was_thin_in_its_trial(autojump_clock):
+    async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
+        cluster,
+        (*peers, returning),
+    ):
+        await cluster.stop(returning)
+        for _ in range(6):
+            await cluster.replicas[peers[0]].propose(b"large".ljust(700_000), writes=[b"large"])
+        await trio.sleep(5)
+        for name in peers:
+            cluster.network.wire(name, returning).bytes_per_s = MBIT // 12
+        cluster.launch(returning)
+        await trio.sleep(60)
+        (rival,) = (name for name in peers if f"MB from {name}" not in str(cluster.events(returning, "fetching")))
+        cluster.network.wire(rival, returning).bytes_per_s = 14 * MBIT
+        await trio.sleep(330)
+        assert returning in cluster.failures
+
+
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.long) for seed in range(1, 61)]
 )
