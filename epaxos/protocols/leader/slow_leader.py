@@ -70,6 +70,8 @@ class SlowLeader:
         self._is_padded = False
         self._awaited = 0, 0
         """An index whose commit is being timed, and the monotonic time at which the log ended there."""
+        self._behind_us = NEVER
+        """The monotonic time since which the leader's commits are beyond the end of this log, or NEVER."""
         self._attempts = 0
         self._attempted_us = 0
         self._was_linked = False
@@ -89,6 +91,7 @@ class SlowLeader:
             return
         if self.is_replaced():
             self._leader = state.leader
+            self._behind_us = NEVER
             self._slow_us = self._stalled_us = 0
         if not state.commit < self._awaited[0] <= state.log.last:
             self._awaited = state.log.last, now_us
@@ -99,8 +102,10 @@ class SlowLeader:
             self._is_padded = False
             self._received_bytes = self._largest_bytes = 0
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
+        # A follower that catches up gets entries that are long committed. Its wait is for those that it still lacks.
+        wait_us = max(self._commit_wait_us(), now_us - self._behind_us)
         # Only peers have a pong, so a leader never finds reason to shun itself.
-        is_stalled = self._leader in state.pong_us and state.is_outpaced(self._leader, self._commit_wait_us())
+        is_stalled = self._leader in state.pong_us and state.is_outpaced(self._leader, wait_us)
         self._stalled_us = min(max(0, self._stalled_us + (passed_us if is_stalled else -passed_us)), PATIENCE_US)
         if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
@@ -147,7 +152,7 @@ class SlowLeader:
         return now_us - min([self._awaited[1], *sent_us]) - self.state.disk.peer_us(now_us)
 
     def on_message(self, event: Receive) -> None:
-        """Count the bytes from a slow leader, or join another follower's attempt to replace it.
+        """Measure what the leader sends, or join another follower's attempt to replace it.
 
         Followers send each other messages only in elections, so a message from a follower shows such an attempt.
 
@@ -157,7 +162,11 @@ class SlowLeader:
         if event.peer != self._leader:
             if max(self._slow_us, self._stalled_us) >= PATIENCE_US // 2:
                 self._shun()
-        elif self._slow_us and isinstance(batch := getattr(event.message, "payload", None), Batch):
+            return
+        if (commit := getattr(event.message, "commit", None)) is not None:
+            is_behind = commit > self.state.log.last + 1  # the message may bring the next entry
+            self._behind_us = min(self._behind_us, self.state.now.mono_us) if is_behind else NEVER
+        if self._slow_us and isinstance(batch := getattr(event.message, "payload", None), Batch):
             self._received_bytes += len(batch.data)
             self._largest_bytes = max(self._largest_bytes, len(batch.data))
 

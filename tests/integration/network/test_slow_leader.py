@@ -73,6 +73,18 @@ async def test_follower_with_a_wide_link_to_a_slow_leader_helps_to_replace_it(au
         assert max(await load(cluster, [near, *far], 45), default=0) < 30
 
 
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "vr", "zab"])
+async def test_follower_that_catches_up_helps_to_replace_a_slow_leader(autojump_clock, protocol):
+    async with regions(protocol) as (cluster, (leader, busy, returning)):
+        await cluster.stop(returning)
+        for _ in range(50):
+            await cluster.replicas[leader].propose(b"missed".ljust(100_000), writes=[b"missed"])
+        await trio.sleep(1)
+        narrow(cluster, [(leader, busy), (leader, returning)])
+        await cluster.start(returning)
+        assert max(await load(cluster, [busy], 45), default=0) < 30
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 async def test_majority_replaces_a_leader_on_drawn_links_beside_a_second_fault(autojump_clock, seed):
