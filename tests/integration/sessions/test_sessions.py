@@ -78,6 +78,16 @@ async def test_a_session_outlives_its_program(alone: Config, tmp_path: Path) -> 
                 await session.propose(b"1", writes=[b"t"])
 
 
+async def test_a_session_of_an_erased_cluster_is_closed_in_its_successor(alone: Config, tmp_path: Path) -> None:
+    async with epaxos.open_replica(alone, "CA", Total(), data=tmp_path / "old") as replica, replica.session() as old:
+        name = old.id
+    async with epaxos.open_replica(alone, "CA", Total(), data=tmp_path / "new") as replica, replica.session() as new:
+        async with replica.session(resume=(name, 0), close=False) as resumed:
+            with pytest.raises(epaxos.Rejected, match="session_closed"):
+                await resumed.propose(b"1", writes=[b"t"])
+        assert await new.propose(b"5", writes=[b"t"]) == b"5"
+
+
 async def test_a_fifo_session_keeps_its_order_and_queries_have_numbers_too(alone: Config, tmp_path: Path) -> None:
     async with (
         epaxos.open_replica(alone, "CA", Total(), data=tmp_path) as replica,
