@@ -44,10 +44,10 @@ class Space(Sleeper):
         self.measured = FreeSpace(NEVER, NEVER, NEVER)
         """The free space, as the driver last reported it."""
         self.spool_bytes = 0
-        """The size of the file through which the last `save` has passed. The first mark lies higher by so much.
+        """The size of the spool through which the last `save` has passed. The first mark lies higher by so much.
 
-        That file cannot use the free pages of the database, whose own file never shrinks. If a pin let the database
-        grow until two reserves are left, no larger state could ever be saved again.
+        Its file cannot use the free pages of the database, whose own file never shrinks. If a pin let the database
+        grow until two reserves are left, any larger state would have to wait in memory from then on.
         """
         self.is_tight = False
         """True if the replica retains nothing for others."""

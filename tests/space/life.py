@@ -302,7 +302,9 @@ class Life:
             await self._restart(log_bytes=MIB)
         if case.event in OUTGROWS and self._left_bytes() - 2 * self._state_bytes() < self._reserve_bytes // 2:
             await self._delete_data()
-        if not await self._load(self._size_bytes // 3, patience_s=40):
+        # A spool cannot use the pages that were freed. If its snapshots fail, that shows once the log has used them up.
+        size_bytes = self._size_bytes if case.machine == "spooled" else self._size_bytes // 3
+        if not await self._load(size_bytes, patience_s=40):
             raise Broken("return: the state fits, and the cluster takes no writes")
 
     async def _delete_data(self):

@@ -1,5 +1,7 @@
 """A few lives of disks that fill up, the how-to for a full disk, and the manual's factor for partly filled pages."""
 
+import errno
+import io
 import subprocess
 import sys
 from itertools import count
@@ -10,10 +12,14 @@ from trio.testing import MockClock
 
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.spool import BLOCK_BYTES
+from epaxos.observe.log import Log
 from epaxos.runtime import system
+from epaxos.shell import heap
+from epaxos.shell.memory_limit import MemoryLimit
 from epaxos.storage.wal_store import WalStore
 from epaxos.testing.byhand import ByHand, set_
 from tests.conftest import WITHIN_S
+from tests.space.disks import MIB
 from tests.space.life import Case, Life
 from tests.space.machines import SpooledShelf
 
@@ -53,9 +59,14 @@ def test_the_how_to_frees_a_full_disk(case, steps):
 
 
 @pytest.mark.e2e
-def test_a_pin_leaves_room_for_the_spool_of_save(repository):
+@pytest.mark.parametrize(
+    "conditions",
+    [("manual", "even", "stalled backup", 10), ("smaller", "even", "save fails", 10, 16)],
+    ids=["a pin leaves room for it", "the database has filled the disk"],
+)
+def test_the_spool_of_save_finds_room(repository, conditions):
     """Only a real file system shows this: the spool cannot use the free pages of LMDB's file."""
-    seed = next(seed for seed in count() if Case.of(seed)[2:7] == ("spooled", "manual", "even", "stalled backup", 10))
+    seed = next(seed for seed in count() if Case.of(seed)[2 : 3 + len(conditions)] == ("spooled", *conditions))
     words = [sys.executable, "-m", "tests.space", str(seed)]
     done = subprocess.run(words, cwd=repository, capture_output=True, text=True, timeout=WITHIN_S, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -99,12 +110,51 @@ def page_factor(path, protocol, value_bytes):
         table.close()
 
 
-def test_a_spool_that_leaves_too_little_of_the_disk_fails_the_snapshot_but_not_a_backup(tmp_path):
+def spooling(directory, *, memory_blocks, untouched_bytes, spare_bytes=1 << 60):
+    """Return a machine whose state has three blocks, and the chunks of that state."""
     shelf = SpooledShelf(lambda: True)
-    shelf.values[b"k"] = bytes(BLOCK_BYTES)
-    machine = HostedMachine(shelf, tmp_path)
-    assert len(list(machine.freeze())) == 1
-    machine.untouched_bytes = 1 << 60
-    with pytest.raises(OSError, match=r"would use up limits\.reserve_bytes"):
+    shelf.values = {key: key * BLOCK_BYTES for key in (b"a", b"b", b"c")}
+    asked = count()
+    machine = HostedMachine(shelf, directory, can_hold=lambda size_bytes: next(asked) < memory_blocks)
+    machine.untouched_bytes = untouched_bytes
+    machine.spare_bytes = spare_bytes
+    return machine, list(shelf.save())
+
+
+def test_a_snapshot_fails_only_if_neither_disk_nor_memory_has_room_and_a_backup_not_even_then(tmp_path):
+    machine, chunks = spooling(tmp_path, memory_blocks=5, untouched_bytes=1 << 60)
+    assert list(machine.freeze()) == chunks
+    with pytest.raises(OSError, match=r"enlarge the disk, add memory, or raise limits\.memory_bytes"):
         machine.freeze()
-    assert len(list(machine.freeze_for_backup())) == 1
+    assert list(machine.freeze_for_backup()) == chunks
+
+
+@pytest.mark.parametrize(("spare_blocks", "memory_blocks", "file_blocks"), [(7, 3, 3), (5, 3, 1), (0, 3, 0), (0, 1, 2)])
+def test_the_file_of_a_spool_makes_way_for_the_snapshot(tmp_path, spare_blocks, memory_blocks, file_blocks):
+    spare_bytes = spare_blocks * BLOCK_BYTES
+    machine, chunks = spooling(tmp_path, memory_blocks=memory_blocks, untouched_bytes=1, spare_bytes=spare_bytes)
+    frozen = machine.freeze()
+    assert frozen._chunks._file.seek(0, io.SEEK_END) // BLOCK_BYTES == file_blocks
+    assert list(frozen) == chunks
+
+
+def test_a_block_that_the_disk_refuses_halfway_waits_in_memory(tmp_path, monkeypatch):
+    calls = count()
+
+    def pwrite(fd, data, at, real=system.pwrite):
+        if next(calls) == 3:
+            raise OSError(errno.EDQUOT, "quota")
+        return real(fd, data[: 3 * MIB], at)
+
+    monkeypatch.setattr(system, "pwrite", pwrite)
+    machine, chunks = spooling(tmp_path, memory_blocks=1, untouched_bytes=1)
+    assert list(machine.freeze()) == chunks
+
+
+@pytest.mark.parametrize("bound", ["limit", "cgroup", "other processes"])
+def test_a_spool_keeps_the_memory_below_its_warning(monkeypatch, bound):
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(500, 500, 500))
+    monkeypatch.setattr(heap, "allowed", lambda sizes: (1000 if bound == "cgroup" else MIB, "the cgroup"))
+    monkeypatch.setattr(heap, "available_bytes", lambda: 500 if bound == "other processes" else MIB)
+    memory = MemoryLimit(1000 if bound == "limit" else 0, Log("CA", out=io.StringIO()), has_default=False)
+    assert memory.can_hold(299) and not memory.can_hold(301)
