@@ -48,6 +48,6 @@ class TimeoutNow(Message):
 
 @message(40, since=10)
 class Padding(Message):
-    """Follower to followers: bytes that they ignore. The delay of the next pings shows the bandwidth of the links."""
+    """Follower to followers: useless bytes. The delay of the next pings shows the bandwidth of the links."""
 
     data: bytes = wire(DATA)

@@ -102,10 +102,8 @@ class SlowLeader:
             self._is_padded = False
             self._received_bytes = self._largest_bytes = 0
         self._slow_us = max(0, self._slow_us + (passed_us if self._is_slow() else -passed_us))
-        # A follower that catches up gets entries that are long committed. Its wait is for those that it still lacks.
-        wait_us = max(self._commit_wait_us(), now_us - self._behind_us)
         # Only peers have a pong, so a leader never finds reason to shun itself.
-        is_stalled = self._leader in state.pong_us and state.is_outpaced(self._leader, wait_us)
+        is_stalled = self._leader in state.pong_us and state.is_outpaced(self._leader, self._commit_wait_us())
         self._stalled_us = min(max(0, self._stalled_us + (passed_us if is_stalled else -passed_us)), PATIENCE_US)
         if not self._is_padded:
             if self._slow_us >= PATIENCE_US << min(self._attempts, DOUBLINGS_MAX):
@@ -150,6 +148,16 @@ class SlowLeader:
         now_us = self.state.now.mono_us
         sent_us = [own.first_us for own in self.forward.open.values() if own.sent_us is not None]
         return now_us - min([self._awaited[1], *sent_us]) - self.state.disk.peer_us(now_us)
+
+    def on_padding(self) -> None:
+        """Get ready to join the attempt that follows the padding, if this replica has long lacked committed entries.
+
+        A follower that catches up sees no slow commits, but the others may need its vote. The lag alone is no reason to
+        join, since this replica's own link or disk may cause it. A follower that has merely lost its link to the leader
+        campaigns all the time, and the two would depose one leader after another.
+        """
+        if self.state.now.mono_us - self._behind_us >= PATIENCE_US // 2:
+            self._stalled_us = PATIENCE_US
 
     def on_message(self, event: Receive) -> None:
         """Measure what the leader sends, or join another follower's attempt to replace it.

@@ -73,16 +73,34 @@ async def test_follower_with_a_wide_link_to_a_slow_leader_helps_to_replace_it(au
         assert max(await load(cluster, [near, *far], 45), default=0) < 30
 
 
+async def miss(cluster, name, leader):
+    """Stop a replica, and let it miss 5 MB."""
+    await cluster.stop(name)
+    for _ in range(50):
+        await cluster.replicas[leader].propose(b"missed".ljust(100_000), writes=[b"missed"])
+    await trio.sleep(1)
+
+
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "vr", "zab"])
 async def test_follower_that_catches_up_helps_to_replace_a_slow_leader(autojump_clock, protocol):
     async with regions(protocol) as (cluster, (leader, busy, returning)):
-        await cluster.stop(returning)
-        for _ in range(50):
-            await cluster.replicas[leader].propose(b"missed".ljust(100_000), writes=[b"missed"])
-        await trio.sleep(1)
+        await miss(cluster, returning, leader)
         narrow(cluster, [(leader, busy), (leader, returning)])
         await cluster.start(returning)
         assert max(await load(cluster, [busy], 45), default=0) < 30
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "vr", "zab"])
+async def test_follower_with_a_narrow_downlink_does_not_join_one_that_lost_the_leader(autojump_clock, protocol):
+    async with regions(protocol) as (cluster, (leader, cut_off, returning)):
+        await miss(cluster, returning, leader)
+        narrow(cluster, [(leader, returning), (cut_off, returning)], MBIT)
+        await cluster.start(returning)
+        await trio.sleep(3)
+        term = detail(cluster, leader)["term"]
+        cluster.network.cut(leader, cut_off)
+        await trio.sleep(17)
+        assert detail(cluster, leader)["term"] == term
 
 
 @pytest.mark.long
