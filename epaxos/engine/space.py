@@ -100,6 +100,11 @@ class Space(Sleeper):
         """The free space that is left before the disk is full."""
         return max(0, self.measured.free_bytes - self._reserve_bytes)
 
+    @property
+    def spare_disk_bytes(self) -> int:
+        """As `spare_bytes`, for a file beside the database. `limits.map_bytes` does not bound such a file."""
+        return max(0, self.measured.disk_bytes - self._reserve_bytes)
+
     def take_checkpoint(self, now_us: int) -> bool:
         """Return True if the disk needs a checkpoint now, and count that as asked for.
 

@@ -10,14 +10,16 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.spool import BLOCK_BYTES
 from epaxos.observe.log import Log
 from epaxos.runtime import system
 from epaxos.shell import heap
 from epaxos.shell.memory_limit import MemoryLimit
+from epaxos.storage.interface import FreeSpace
 from epaxos.storage.wal_store import WalStore
-from epaxos.testing.byhand import ByHand, set_
+from epaxos.testing.byhand import ByHand, Waiter, set_
 from tests.conftest import WITHIN_S
 from tests.space.disks import MIB
 from tests.space.life import Case, Life
@@ -158,3 +160,49 @@ def test_a_spool_keeps_the_memory_below_its_warning(monkeypatch, bound):
     monkeypatch.setattr(heap, "available_bytes", lambda: 500 if bound == "other processes" else MIB)
     memory = MemoryLimit(1000 if bound == "limit" else 0, Log("CA", out=io.StringIO()), has_default=False)
     assert memory.can_hold(299) and not memory.can_hold(301)
+
+
+@pytest.mark.parametrize(
+    ("group", "kind", "limit_file", "statistics"),
+    [
+        ("0::/", "cgroup2", "memory.max", "anon 700\nfile 290\nshmem 100\nanon_thp 50"),
+        ("4:memory:/", "cgroup", "memory.limit_in_bytes", "rss 7\nshmem 7\ntotal_rss 700\ntotal_shmem 100"),
+    ],
+    ids=["version 2", "version 1"],
+)
+def test_a_spool_leaves_the_memory_of_other_processes_in_its_container(
+    tmp_path, monkeypatch, group, kind, limit_file, statistics
+):
+    """Of 1000 bytes, this process has 300 and others have 500. The kernel would kill one of them at 200 more."""
+    mount = f"2 1 0:2 / {tmp_path} rw - {kind} cgroup rw"
+    files = {"self/cgroup": group, "self/mountinfo": mount, "meminfo": "MemAvailable: 9000 kB"}
+    (tmp_path / "self").mkdir()
+    for name, text in {**files, limit_file: "1000", "memory.stat": statistics}.items():
+        (tmp_path / name).write_text(f"{text}\n")
+    monkeypatch.setattr(heap, "PROC", tmp_path / "self")
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(300, 300, 300))
+    memory = MemoryLimit(0, Log("CA", out=io.StringIO()), has_default=False)
+    assert memory.can_hold(99) and not memory.can_hold(101)
+
+
+def test_the_reserve_of_a_virtual_disk_asks_nothing_of_the_host():
+    machine, chunks = spooling(None, memory_blocks=0, untouched_bytes=1 << 60)
+    assert list(machine.freeze()) == chunks
+
+
+@pytest.mark.parametrize(("disk_bytes", "map_bytes", "held_blocks"), [(1 << 40, 80 * MIB, 0), (80 * MIB, 1 << 40, 3)])
+def test_a_spool_makes_way_on_the_disk_but_not_in_the_map(tmp_path, disk_bytes, map_bytes, held_blocks):
+    """The file is not in the map, so memory in its place would gain nothing there."""
+    shelf = SpooledShelf(lambda: True)
+    shelf.values = {key: key * BLOCK_BYTES for key in (b"a", b"b", b"c")}
+    held = []
+
+    class Cluster(ByHand):
+        def lend_machine(self, i, incarnation, machine):
+            return HostedMachine(shelf, tmp_path, can_hold=lambda size_bytes: not held.append(size_bytes))
+
+    cluster = Cluster(1)
+    cluster.turn(0, FreeSpace(disk_bytes, map_bytes, 280 * MIB))
+    cluster.submit_packed(0, PACKED_CHECKPOINT, Waiter())
+    cluster.settle()
+    assert cluster.sites[0].engine.checkpoints.space.spool_bytes and len(held) == held_blocks
