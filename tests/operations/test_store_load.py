@@ -137,6 +137,7 @@ def test_each_workload_has_a_mutant_that_fits_the_code(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("clients_at_rest", [None], ids=["unchecked"])  # a planted bug may leak a client's numbers
 def test_store_load_finds_a_planted_bug(name, monkeypatch):
     mutant = MUTANTS[name]
     plant(mutant, monkeypatch)

@@ -7,9 +7,11 @@ from dataclasses import replace
 from itertools import count, islice
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from epaxos.engine.epochs.configuration import Configuration
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import Echoes
 from epaxos.protocols.leader.flow import Window
@@ -18,6 +20,7 @@ from epaxos.protocols.raft.elect import Elect
 from epaxos.testing.invariants import ALL, OUTSIDE
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
+from epaxos.testing.sim.damage import Damage
 from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.network import Network, size_bytes
@@ -40,8 +43,6 @@ SLOW_PATH_SEED = 920981
 """The votes of the slow path would keep the links of its seven sites full."""
 SMALL_COPIES_SEED = 11701818
 """Copies of its small batches would take all spare capacity of its links after a burst."""
-TWO_LEADERS_SEED = 9101111
-"""Two of four voters are damaged, and lead one after the other."""
 FROZEN_LEADER_SEED = 11801746
 """All three voters are damaged, and their leader is silent."""
 TWO_HALVES_SEED = 9101220
@@ -138,8 +139,19 @@ def test_the_simulator_does_not_count_probes_as_endless_resending() -> None:
 
 
 def test_the_operator_also_pauses_the_next_leader_if_that_is_damaged() -> None:
-    result = run_seed(TWO_LEADERS_SEED, protocol="paxos", n=4, play=LOADS["lifetimes"]())
-    assert (result.violations, result.excused[Tolerated.PAUSED.label]) == ((), 2)
+    """Two of four voters are damaged, and lead one after the other. Too few seeds come to that to pin one."""
+    nodes = [Mock(me=me, withheld={b"record"}, **{"engine.epoch": 0}) for me in range(4)]
+    epoch = Mock(lanes=range(4), configuration=Configuration.founding("paxos", "ABCD"))
+    cluster = Mock(nodes=nodes, epochs={0: epoch}, now_us=0, forks=Forks(0), **{"latest.epoch": 0, "swarm.kinds": ()})
+    damage = Damage(cluster)
+    outcomes = []
+    for leader in 0, 1, 0:
+        for node in nodes:
+            node.unrepaired.return_value = node.me < 2
+            node.engine.protocol.status.return_value = {"role": "leader" if node.me == leader else "follower"}
+        outcomes.append(damage.intervene(()))
+    assert outcomes == [Tolerated.PAUSED, Tolerated.PAUSED, None]
+    assert [node.pause.call_count for node in nodes] == [1, 1, 0, 0]
 
 
 def test_the_operator_does_not_pause_a_damaged_leader_that_is_silent_already() -> None:
