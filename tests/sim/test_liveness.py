@@ -43,6 +43,8 @@ SLOW_PATH_SEED = 920981
 """The votes of the slow path would keep the links of its seven sites full."""
 SMALL_COPIES_SEED = 11701818
 """Copies of its small batches would take all spare capacity of its links after a burst."""
+LATE_PARTITION_SEED = 12300156
+"""A partition is due to end after all faults are healed, on a link of the replica that stays cut off."""
 FROZEN_LEADER_SEED = 11801746
 """All three voters are damaged, and their leader is silent."""
 TWO_HALVES_SEED = 9101220
@@ -158,6 +160,10 @@ def test_the_operator_does_not_pause_a_damaged_leader_that_is_silent_already() -
     result = run_seed(FROZEN_LEADER_SEED, protocol="raft", n=3, play=LOADS["locks"]())
     assert Tolerated.PAUSED.label not in result.excused
     assert (result.violations, result.excused[Tolerated.NO_SOUND_QUORUM.label]) == ((), 1)
+
+
+def test_the_end_of_a_partition_does_not_reconnect_a_silent_replica() -> None:
+    assert run_seed(LATE_PARTITION_SEED, protocol="vr", n=3, play=LOADS["locks"]()).violations == ()
 
 
 def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> None:
