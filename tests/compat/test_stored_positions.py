@@ -98,8 +98,12 @@ def test_function_reads_and_positions_work_beside_a_replica_of_0_10_0(tmp_path, 
         return Replica(stack, tmp_path, name, source, "log_replica", "with-machine")
 
     with ExitStack() as stack:
-        new, old = start("CA", ROOT), start("VA", LAST_WITHOUT.source)
+        first, old = (start(name, LAST_WITHOUT.source) for name in ("CA", "VA"))  # a later schema could not go back
         old("replica.propose(b'one', writes=[b'k'], retry_s=60)")
+        first.stop()
+        new = start("CA", ROOT)
+        new("replica.read(b'?', retry_s=60)")
+        old("replica.read(b'?', retry_s=60)")
         of_key, of_all = new("replica.position(key=b'k')"), new("replica.position()")
         for reads in ([b"k"], [b"k", b"j"], []):
             assert new(f"replica.read(lambda machine: [*machine.commands], reads={reads})") == "[b'one']"
