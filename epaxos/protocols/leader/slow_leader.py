@@ -124,7 +124,8 @@ class SlowLeader:
         sizes = [self._largest_bytes, *(len(own.batch.data) for own in self.forward.open.values())]
         size_bytes = max(size_bytes, max(sizes) // 2)
         peers = tuple(peer for peer in state.others if peer != self._leader)
-        for _ in range(min(size_bytes, state.limits.follower_bytes // 2) // len(PADDING.data)):
+        messages = min(size_bytes, state.limits.follower_bytes // 2) // len(PADDING.data)
+        for _ in range(max(1, messages)):  # a follower that lags joins only after padding
             state.send(peers, PADDING, NOTHING)
 
     def _is_slow(self) -> bool:

@@ -90,6 +90,16 @@ async def test_follower_that_catches_up_helps_to_replace_a_slow_leader(autojump_
         assert max(await load(cluster, [busy], 45), default=0) < 30
 
 
+async def test_follower_that_catches_up_helps_one_that_gets_few_bytes_over_a_long_route(autojump_clock):
+    async with regions("raft") as (cluster, (leader, far, returning)):
+        await miss(cluster, returning, leader)
+        narrow(cluster, [(leader, returning)])
+        await degrade(cluster, "around", leader)
+        cluster.network.delay(leader, returning, us=40_000)
+        await cluster.start(returning)
+        assert max(await load(cluster, [far], 45, size_bytes=100), default=0) < 30
+
+
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "vr", "zab"])
 async def test_follower_with_a_narrow_downlink_does_not_join_one_that_lost_the_leader(autojump_clock, protocol):
     async with regions(protocol) as (cluster, (leader, cut_off, returning)):
