@@ -63,6 +63,8 @@ async def overload_a_minority(life: Life) -> None:
     """
     life.slow = {}
     await life.must_serve()
+    if not life.retains_log:  # the load could then send a healthy follower to fetch, which ends its calls
+        return
     if len(life.voters) < 3 or (replica := handle_of(life.voters[0])) is None:
         return
     status = replica.status()
