@@ -22,7 +22,7 @@ from epaxos.peers import hello, rollback_check
 from epaxos.peers.disk_table import DiskTable
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import ClusterText, MakeConfig
-from tests.support.cluster import Cluster, Unsure, linked, running, small, until, write
+from tests.support.cluster import Cluster, Unsure, cut_off, linked, running, small, until, write
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.members import join, named, put, wipe
 
@@ -220,6 +220,29 @@ async def test_a_drained_replica_pushes_popped_elements_back(
                 await ports.open[leaving].drain()
             await cluster.stop("IR")
             assert await client.execute("LLEN", "jobs") == rule.holds
+
+
+async def test_a_removal_drains_again_after_its_proposer_was_cut_off(autojump_clock, make_config, nursery):
+    async def serve():
+        while True:
+            await membership.wait(takes_clients=True)
+            with membership.serving():
+                await membership.wait(takes_clients=False)
+                await trio.sleep(3)
+                drained_as_voter.append(membership.is_voter)
+
+    async with running(make_config(3)) as cluster:
+        membership = cluster.replicas["IR"]._driver.membership
+        drained_as_voter = []
+        nursery.start_soon(serve)
+        async with trio.open_nursery() as removing:
+            removing.start_soon(cluster.replicas["CA"].remove_members, "IR")
+            await until(lambda: drained_as_voter)
+            cut_off(cluster, "CA")
+            await until(lambda: membership.takes_clients)
+            cluster.network.heal()
+        await until(lambda: len(drained_as_voter) == 2)
+        assert drained_as_voter == [True, True]
 
 
 async def test_m27_a_diverged_replica_keeps_its_votes(
