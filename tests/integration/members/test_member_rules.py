@@ -17,6 +17,7 @@ from epaxos.config import Address
 from epaxos.engine.snapshot.store import reset_records
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
+from epaxos.membership.changes import DRAIN_S
 from epaxos.membership.role import Membership
 from epaxos.peers import hello, rollback_check
 from epaxos.peers.disk_table import DiskTable
@@ -243,6 +244,28 @@ async def test_a_removal_drains_again_after_its_proposer_was_cut_off(autojump_cl
             cluster.network.heal()
         await until(lambda: len(drained_as_voter) == 2)
         assert drained_as_voter == [True, True]
+
+
+async def test_a_voter_whose_link_breaks_in_every_drain_is_removed(autojump_clock, make_config):
+    async def flap():
+        while True:
+            await membership.wait(takes_clients=False)
+            await trio.sleep(5)
+            cut_off(cluster, "CA")
+            await trio.sleep(0.2)
+            cluster.network.heal()
+            cluster.network.cut("CA", "VA")  # the check before the Stop waits until IR is back
+            await membership.wait(takes_clients=False)
+            await trio.sleep(0.2)
+            cluster.network.heal()
+
+    async with running(make_config(3)) as cluster:
+        membership = cluster.replicas["IR"]._driver.membership
+        async with trio.open_nursery() as flapping:
+            flapping.start_soon(flap)
+            with membership.serving(), trio.fail_after(4 * DRAIN_S):
+                await cluster.replicas["CA"].remove_members("IR")
+            flapping.cancel_scope.cancel()
 
 
 async def test_m27_a_diverged_replica_keeps_its_votes(
