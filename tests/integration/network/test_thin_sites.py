@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -96,8 +97,9 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
         assert cluster.events(thin, "change_postponed") or cluster.events(healthy, "change_postponed")
 
 
-@pytest.mark.slow
-async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(autojump_clock):
+@asynccontextmanager
+async def fetching(bytes_per_s):
+    """Start a voter that must fetch a snapshot, on links of that rate."""
     async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
         cluster,
         (*peers, returning),
@@ -107,8 +109,14 @@ async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(au
             await cluster.replicas[peers[0]].propose(b"large".ljust(700_000), writes=[b"large"])
         await trio.sleep(5)
         for name in peers:
-            cluster.network.wire(name, returning).bytes_per_s = 14 * MBIT
+            cluster.network.wire(name, returning).bytes_per_s = bytes_per_s
         cluster.launch(returning)
+        yield cluster, peers, returning
+
+
+@pytest.mark.slow
+async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(autojump_clock):
+    async with fetching(14 * MBIT) as (cluster, peers, returning):
 
         def sources():
             return [name for name in peers if f"MB from {name}" in str(cluster.events(returning, "fetching"))]
@@ -122,17 +130,7 @@ async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(au
 
 @pytest.mark.slow
 async def test_fetch_tries_a_peer_again_whose_link_was_thin_in_its_trial(autojump_clock):
-    async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
-        cluster,
-        (*peers, returning),
-    ):
-        await cluster.stop(returning)
-        for _ in range(6):
-            await cluster.replicas[peers[0]].propose(b"large".ljust(700_000), writes=[b"large"])
-        await trio.sleep(5)
-        for name in peers:
-            cluster.network.wire(name, returning).bytes_per_s = MBIT // 12
-        cluster.launch(returning)
+    async with fetching(MBIT // 12) as (cluster, peers, returning):
         await trio.sleep(60)
         (rival,) = (name for name in peers if f"MB from {name}" not in str(cluster.events(returning, "fetching")))
         cluster.network.wire(rival, returning).bytes_per_s = 14 * MBIT
