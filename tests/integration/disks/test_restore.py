@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import shutil
+import time
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -113,6 +114,10 @@ def restored(config, folder="new", name="CA", **options):
     return replace(config, cluster_id=found["cluster_id"])
 
 
+def number_of(session):
+    return int(session.id.rpartition(".")[2])
+
+
 async def states(replicas):
     for each in replicas.values():
         await each.barrier()
@@ -169,15 +174,17 @@ async def test_m10_no_session_outlives_a_restore_or_is_opened_twice(configure):
     async with opened(configure(1), "CA", "old") as replica, replica.session(close=False) as old:
         await old.propose(b"one")
         await replica.backup("backup")
-    ids, survives = set(), False
+    numbers, survives, restored_us = [], False, time.time_ns() // 1_000
     for folder in ("new", "newer"):
         async with opened(restored(configure(1), folder), "CA", folder) as replica:
             async with replica.session() as session:
-                ids.add(session.id)
+                numbers.append(number_of(session))
             with suppress(epaxos.Rejected):
                 async with replica.session(resume=(old.id, 1)) as session:
                     survives = bool(await session.propose(b"two"))
-    assert (survives, len(ids)) == (False, 2)
+    assert not survives
+    # The disks' random ids would make the numbers differ too, but only by chance.
+    assert number_of(old) < restored_us < numbers[0] < numbers[1]
 
 
 @pytest.mark.trio
