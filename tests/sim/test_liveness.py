@@ -204,10 +204,3 @@ def test_the_simulator_catches_messages_that_are_resent_before_the_link_has_drai
     monkeypatch.setattr(Echoes, "has_cleared", lambda self, peer, sent_us: True)
     (found,) = run_seed(BURST_SEED, n=3, play=LOADS["overload"]()._replace(invariants=invariants)).violations
     assert found.startswith(f"{name}: ")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("seed", "protocol", "load"), [(12000045, "epaxos", "leases"), (12001064, "raft", "keys")])
-def test_the_rivals_of_a_fetch_do_not_double_its_bytes(seed, protocol, load) -> None:
-    result = run_seed(seed, protocol=protocol, n=5, play=LOADS[load]())
-    assert (result.violations, result.installed >= 2) == ((), True)

@@ -98,9 +98,9 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
 
 
 @asynccontextmanager
-async def fetching(bytes_per_s):
+async def fetching(bytes_per_s, sites=3):
     """Start a voter that must fetch a snapshot, on links of that rate."""
-    async with regions("epaxos", machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
+    async with regions("epaxos", sites, machine=Heavy, away_bytes=0, log_bytes=0, checkpoint_bytes=1 << 20) as (
         cluster,
         (*peers, returning),
     ):
@@ -126,6 +126,21 @@ async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(au
         cluster.network.wire(*sources(), returning).bytes_per_s = MBIT // 2
         await until(lambda: sources() == peers or returning in cluster.failures)
         assert sources() == peers
+
+
+@pytest.mark.slow
+async def test_rivals_among_equal_peers_add_little_to_a_fetch(autojump_clock, monkeypatch):
+    tried_bytes, on_part = [], rivals.Rivals.on_part
+
+    def counted(self, peer, part, now_us):
+        if rival := on_part(self, peer, part, now_us):
+            tried_bytes.append(len(part.data))
+        return rival
+
+    monkeypatch.setattr(rivals.Rivals, "on_part", counted)
+    async with fetching(8 * MBIT, sites=7) as (cluster, _, returning):
+        await until(lambda: returning in cluster.failures)
+    assert 0 < sum(tried_bytes) < sum(map(len, Heavy().save())) / 3
 
 
 @pytest.mark.slow
