@@ -21,9 +21,11 @@ def call_and_compare(replicas, prefix):
         replica(f"[getattr(shop, n)(*a, **k) for n, a, k in list(calls('{prefix}{name}'))[:-1]]")
         assert replica("shop.pay('unknown')") == "UnknownOrder"
     before = max(int(replica("replica.status()['checkpoints']['executed']")) for replica in replicas.values())
-    replicas["VA"](f"shop.ignore(bytes({FILLER_BYTES}))")
+    is_kept = f"replica.status()['checkpoints']['kept_everywhere'] > {before}"
+    # A replica whose disk is busy with an earlier snapshot skips a checkpoint, so one filler may not be enough.
+    replicas["VA"].until(f"{is_kept} or shop.ignore(bytes({FILLER_BYTES}))")
     for name, replica in replicas.items():
-        replica.until(f"replica.status()['checkpoints']['kept_everywhere'] > {before}")
+        replica.until(is_kept)
         assert replica("replica.status()['checkpoints'].get('differs_from', [])") == "[]"
         assert replica(f"shop.everything()['orders']['{prefix}{name}gift'].status is Status.PAID") == "True"
 
