@@ -106,6 +106,35 @@ async def test_a_reset_replica_fetches_the_whole_log_history_even_if_its_message
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("returns", [True, False])
+async def test_an_outage_of_a_fetching_replica_does_not_end_its_wait_for_the_longest_history(
+    autojump_clock, cluster_text, returns
+):
+    async with running(small(cluster_text(3), log_bytes=100 * MIB), PlainLog) as cluster:
+        await cluster.stop("CA")
+        cluster.files["CA"] = small(cluster_text(3), log_bytes=0)
+        await cluster.start("CA")
+        await append([cluster.replicas["VA"]], range(30))
+        await trio.sleep(5)
+        cluster.add("R")
+        for name in ("VA", "IR"):
+            cluster.network.cut("R", name)
+        cluster.launch("R", read_replica=True)
+        await until(lambda: cluster.events("R", "fetching"))
+        for wire in (short := list(cluster.network.wires("R", "CA"))):
+            wire.stall()
+        await trio.sleep(60)
+        for wire in short:
+            wire.flow()
+        await until(lambda: len(cluster.events("R", "peer_up")) > 1)
+        await trio.sleep(2)  # only CA answers, with its short history
+        if returns:
+            cluster.network.heal()
+        await until(lambda: "R" in cluster.replicas)
+        assert (cluster.replicas["R"].status()["history"]["first"] == 0) == returns
+
+
+@pytest.mark.trio
 async def test_a_log_shortened_by_a_lower_retention_limit_causes_a_warning_until_it_has_refilled(
     autojump_clock, cluster_text
 ):
