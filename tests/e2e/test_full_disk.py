@@ -21,9 +21,9 @@ from tests.conftest import WITHIN_S, ClusterText
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]
 
-SIZE_MB = 48
-"""Of each file system. A quarter of it is the reserve."""
-OTHERS_MB = 16
+SIZE_MB = 96
+"""Of each file system. A quarter of it is the reserve, which must exceed 16 MiB, or a snapshot may fill the disk."""
+OTHERS_MB = 48
 """What files of other programs take of it."""
 VALUE = b"x" * 100_000
 MOUNT = f'mkdir -p "$0" && mount -t tmpfs -o size={SIZE_MB}m tmpfs "$0" && exec "$@"'
