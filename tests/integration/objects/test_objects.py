@@ -261,7 +261,7 @@ async def test_endless_recursion_stops_no_replica_and_has_the_states_compared(au
             await bank.recurse()
         await trio.sleep(3)
         assert "method_overflowed" in sites.events["VA"].getvalue()
-        assert 1 <= sites.status("VA")["checkpoints"]["executed"] <= 3  # each replica asks for one, in its turn
+        assert 1 <= sites.status("VA")["checkpoints"]["executed"] <= 3  # the replicas may ask at the same time
         await sites.stop("VA")
         assert await (await sites.start(Bank, "VA")).add("ann", 1) == 1
 
