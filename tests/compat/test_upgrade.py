@@ -20,7 +20,7 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.cluster import ClusterError, ClusterSpec, LocalCluster, local_cluster
-from epaxos.bench.load.resp import ErrorReply, pack
+from epaxos.bench.load.resp import ConnectionLost, ErrorReply, pack
 from epaxos.cli import health
 from epaxos.config import Config
 from epaxos.kv.keyspace.store import Content
@@ -339,7 +339,7 @@ async def test_keys_get_their_times_only_when_the_upgrade_is_finished(
         rng = Random(name)
         while True:
             key, ttl_s = rng.choice(keys), str(rng.randrange(1_000, 2_000))
-            with suppress(ErrorReply, ClusterError, OSError, trio.BrokenResourceError):  # its replica may be down
+            with suppress(ErrorReply, ConnectionLost, OSError):  # its replica may be down
                 await cluster.ask(name, *rng.choice((("SET", key, name, "EX", ttl_s), ("EXPIRE", key, ttl_s))))
                 renewals[name] += 1
             await trio.sleep(0.005)
