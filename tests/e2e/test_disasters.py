@@ -200,3 +200,19 @@ async def test_a_backup_needs_less_memory_than_its_size(tmp_path):
         await cluster.stop()
         await run("cat file | epaxos restore - --data new >new.toml\nepaxos replica CA --config new.toml --data new &")
         assert await run(f"epaxos status --wait {WITHIN_S}\nepaxos do DBSIZE") == f"{2 * STATE_MB}\n"
+
+
+@pytest.mark.parametrize(
+    "hook",
+    ["system.lock = lambda _: end()", "backup.prefetch = lambda _: (end(), signal.pause())"],
+    ids=["as it creates its draft", "in a call that blocks"],
+)
+async def test_sigterm_ends_a_backup_and_leaves_no_draft(tmp_path, hook):
+    script = (
+        "import runpy, signal; from epaxos.cli import backup; from epaxos.runtime import system; "
+        f"end = lambda: signal.raise_signal(signal.SIGTERM); {hook}; runpy.run_module('epaxos', run_name='__main__')"
+    )
+    (folder := tmp_path / "backups").mkdir()
+    async with terminal(tmp_path) as run, local_cluster(ClusterSpec(names=["CA"], directory=tmp_path)):
+        await run(f'python -c "{script}" backup backups/file', code=130)
+    assert os.listdir(folder) == []
