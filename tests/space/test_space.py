@@ -15,8 +15,8 @@ from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.spool import BLOCK_BYTES
 from epaxos.observe.log import Log
 from epaxos.runtime import system
-from epaxos.shell import heap
-from epaxos.shell.memory_limit import MemoryLimit
+from epaxos.shell.health import heap
+from epaxos.shell.health.memory_limit import MemoryLimit
 from epaxos.storage.interface import FreeSpace
 from epaxos.storage.wal_store import WalStore
 from epaxos.testing.byhand import ByHand, Waiter, set_

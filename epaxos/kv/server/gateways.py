@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Final, Protocol as Interface
 
 from epaxos.shell.driver import Driver
-from epaxos.shell.memory_limit import Clients
+from epaxos.shell.health.memory_limit import Clients
 
 _COUNTERS: Final = ("connected", "max", "refused", "evicted")
 

@@ -18,7 +18,7 @@ from epaxos.config import Address
 from epaxos.membership.role import Membership
 from epaxos.peers.roster import Peer
 from epaxos.quorums import quorums
-from epaxos.shell.readiness import Readiness
+from epaxos.shell.health.readiness import Readiness
 
 UNHEALTHY_AFTER_S: Final = 2
 """A replica is unhealthy when it has not been ready in this many samples. An election takes less."""

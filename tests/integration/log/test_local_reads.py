@@ -22,7 +22,7 @@ from epaxos.peers.cluster_version import ClusterVersion
 from epaxos.runtime import device_clock
 from epaxos.runtime.clock import now_us
 from epaxos.security.users import needs_admin
-from epaxos.shell import admin
+from epaxos.shell.ports import admin
 from tests.conftest import MakeConfig
 from tests.support.cluster import ROUND_US, Cluster, linked, running, until
 from tests.support.members import put

@@ -15,7 +15,7 @@ from epaxos.machines.opaque import opaque_command
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.interface import Propose
 from epaxos.replica import Replica
-from epaxos.shell.coalescer import Coalescer
+from epaxos.shell.calls.coalescer import Coalescer
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.support.cluster import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
 

@@ -27,7 +27,7 @@ from epaxos.net.tcp import TcpNetwork
 from epaxos.observe.outlet import Outlet
 from epaxos.runtime import system, threads
 from epaxos.runtime.nursery import bare_nursery
-from epaxos.shell.watchdog import Watchdog
+from epaxos.shell.health.watchdog import Watchdog
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S
 from tests.support.modules import MODULES

@@ -10,7 +10,7 @@ import trio
 import epaxos
 from epaxos.engine.apply.results import REPORTED
 from epaxos.observe.health import Health, why_needed
-from epaxos.shell.rollout import LOOK_S
+from epaxos.shell.deploys.rollout import LOOK_S
 from epaxos.storage.damage import is_corrupt
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster

@@ -17,8 +17,8 @@ from epaxos.engine.batching.pressure import Pressure
 from epaxos.membership.role import Membership
 from epaxos.peers.report import Report
 from epaxos.runtime.clock import WALL, now_us
-from epaxos.shell import admin
-from epaxos.shell.memory_limit import MemoryLimit
+from epaxos.shell.health.memory_limit import MemoryLimit
+from epaxos.shell.ports import admin
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.cluster import SETTLE_S, Cluster, refuse_calls, running, small, until, write

@@ -12,7 +12,7 @@ import trio
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.embedding import object_port
-from epaxos.shell import waiting
+from epaxos.shell.calls import waiting
 from tests.support.cluster import DELAY_US, cut_off, running
 
 FREE = "SELECT id FROM job"

@@ -20,7 +20,7 @@ from epaxos.observe.health import NO_MAJORITY, PORT_FULL, Health, Status, why_ne
 from epaxos.protocols.interface import NEVER
 from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.runtime.clock import WALL
-from epaxos.shell.readiness import NEW_EPOCH_S
+from epaxos.shell.health.readiness import NEW_EPOCH_S
 from epaxos.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig

@@ -17,7 +17,7 @@ from epaxos.embedding.restart import during_incarnation
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.runtime import system
-from epaxos.shell import heap, memory_limit
+from epaxos.shell.health import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.client_ports import Listener

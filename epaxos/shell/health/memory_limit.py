@@ -16,7 +16,7 @@ from typing import Final, Protocol as Interface
 
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.observe.log import Log
-from epaxos.shell import heap
+from epaxos.shell.health import heap
 
 DEFAULT_SHARE: Final = 2 / 3
 """The default limit, as a share of the memory that the system allows. The rest is for snapshots, replies and writes in

@@ -29,9 +29,9 @@ from epaxos.errors import Rejected
 from epaxos.machines.opaque import NO_QUERY, opaque_query
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import NEVER
-from epaxos.shell.dispatcher import Dispatcher
+from epaxos.shell.calls.dispatcher import Dispatcher
+from epaxos.shell.calls.proposals import Proposal
 from epaxos.shell.driver import Driver
-from epaxos.shell.proposals import Proposal
 
 
 class LogEnd:

@@ -17,8 +17,8 @@ import trio
 
 from epaxos.errors import Rejected
 from epaxos.machines.interface import DescribedMachine
+from epaxos.shell.calls.retries import check_seconds
 from epaxos.shell.consumer import Running
-from epaxos.shell.retries import check_seconds
 
 R = TypeVar("R")
 Wait = Callable[[bytes], Awaitable[bytes]]

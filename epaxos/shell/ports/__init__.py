@@ -1,0 +1,1 @@
+"""What answers on the client port, whichever machine the replica runs."""
