@@ -1,7 +1,7 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
 """The compiled conflict index: given a batch, it returns the highest conflicting slot of each lane.
 
-That vector is the batch's dependencies. The pure twin is `epaxos/protocols/epaxos/deps.py`, which also explains why an
+That vector is the batch's dependencies. The pure twin is `epaxos/protocols/epaxos/conflicts.py`, which also explains why an
 instance may be forgotten only at or below the *low watermark* of garbage collection.
 
 **Rows.** Each key has a *row* of 2n columns: the highest slot that writes the key in each of the n lanes, then the

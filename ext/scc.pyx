@@ -1,7 +1,7 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
 """The compiled executor: it turns decided instances into an execution order, with Tarjan's algorithm.
 
-Its pure twin is `epaxos/execution/graph.py`, whose methods and fields have the same names after an underscore.
+Its pure twin is `epaxos/execution/scc.py`, whose methods and fields have the same names after an underscore.
 
 **The graph.** An instance has an id (epoch, slot, lane) and a batch of commands. Its decision adds `deps`, a vector
 with one slot for each of the `n` lanes. An id is *under* a vector if its slot is at most the vector's slot for its

@@ -21,7 +21,7 @@ from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.fixed_quorum import contended
+from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
 from epaxos.protocols.epaxos.kinds import bitmap, options_of
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order

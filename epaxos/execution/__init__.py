@@ -1,1 +1,1 @@
-"""The executors, which put decisions in order: by dependencies (`graph`), or by their index in one log (`total`)."""
+"""The executors, which put decisions in order: by dependencies (`scc`), or by their index in one log (`total`)."""

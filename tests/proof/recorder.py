@@ -23,9 +23,10 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import accept, reservation, scheduled, vote
+from epaxos.protocols.epaxos import reservation, vote
 from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.garbage import GarbageCollector
+from epaxos.protocols.epaxos.hot_keys import scheduled
 from epaxos.protocols.epaxos.instance import Instance, Phase, Recovery, Stage, encode_record, record_key
 from epaxos.protocols.epaxos.kinds import Plan
 from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
@@ -415,9 +416,9 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (Coordinator, "_submit", _Recorder.submit),
     (Coordinator, "_decide_fast", _Recorder.decide_fast),
     (reservation.Reservation, "_extend", _Recorder.extend),
-    (accept, "on_preaccept", _Recorder.on_preaccept),
-    (accept, "on_commit", _Recorder.on_commit),
-    (accept, "evidence", _Recorder.evidence),
+    (acceptor, "on_preaccept", _Recorder.on_preaccept),
+    (acceptor, "on_commit", _Recorder.on_commit),
+    (acceptor, "evidence", _Recorder.evidence),
     (scheduled, "_register", _Recorder.register),
     (vote, "unasked", _Recorder.unasked),
     (vote, "propose", _Recorder.propose),

@@ -19,7 +19,7 @@ from epaxos.bench.report.compare import by_site
 from epaxos.bench.report.findings import Findings
 from epaxos.cli import cli
 from epaxos.errors import ConfigError
-from epaxos.protocols.epaxos.fixed_quorum import contended
+from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
 from epaxos.topology import load
 from epaxos.topology.options import holder_sites
 from epaxos.topology.planner import Mix

@@ -15,7 +15,7 @@ from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.snapshot.pins import Pins
 from epaxos.engine.snapshot.repair import Repair
 from epaxos.limits import InternalLimits
-from epaxos.protocols.epaxos import scheduled
+from epaxos.protocols.epaxos.hot_keys import scheduled
 from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.registry import PROTOCOLS

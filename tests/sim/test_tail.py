@@ -11,7 +11,7 @@ from epaxos.bench.harness.conditions import LossyBench, links_of
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import NO_CLIENT, Submit
-from epaxos.protocols.epaxos.contention import Notice
+from epaxos.protocols.epaxos.hot_keys.contention import Notice
 from epaxos.topology import bounds
 
 MATRIX = topology.load("gryff5")

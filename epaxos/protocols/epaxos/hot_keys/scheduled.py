@@ -23,7 +23,7 @@ from typing import Final
 from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector, join
 from epaxos.protocols.epaxos import vote
-from epaxos.protocols.epaxos.accept import with_low_watermark
+from epaxos.protocols.epaxos.acceptor import with_low_watermark
 from epaxos.protocols.epaxos.instance import Held, Instance, Own, Phase
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
 from epaxos.protocols.epaxos.messages import PreAccept, PreAcceptOK
