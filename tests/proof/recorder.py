@@ -23,7 +23,7 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import reservation, vote
+from epaxos.protocols.epaxos import acceptor, reservation, vote
 from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.hot_keys import scheduled
