@@ -1,7 +1,7 @@
 """A seeded black-box test of the embedded log on real processes, through the public names and the command line.
 
     python -m tests.nemesis 1..12 --jobs 4
-    python -m tests.nemesis 2 --steps burst --release 0.9.0
+    python -m tests.nemesis 2 --steps burst --release
 
 The sites run under trio, asyncio and threads, on relays with the delays of a WAN. Each step is a recipe of the operator
 with faults at the same time, under load. Then `epaxos health` must pass, and every site must agree with the ledger.
@@ -14,7 +14,7 @@ import argparse
 import sys
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.compat.releases import RELEASES, ROOT, release
+from tests.compat.releases import RELEASES, ROOT
 from tests.nemesis.run import Spec, run
 from tests.nemesis.service import PLANTED
 from tests.nemesis.steps import DISASTERS, RECIPES
@@ -32,13 +32,13 @@ def main():
     parser.add_argument("seeds", type=seeds, help="a seed, or FIRST..LAST")
     parser.add_argument("--jobs", type=int, default=2, help="the seeds that run side by side")
     parser.add_argument("--steps", nargs="+", default=(), choices=[*RECIPES, *DISASTERS, "burst", "checkpoint"])
-    parser.add_argument("--release", choices=[each.version for each in RELEASES], help="run it, and do not upgrade")
+    parser.add_argument("--release", action="store_true", help="run the last release, and do not upgrade")
     parser.add_argument("--plant", choices=PLANTED, help="a bug that the run should find")
     options = parser.parse_args()
 
     def spec_of(seed):
         upgrades = seed % 3 == 0 and not options.release
-        source = release(options.release).source if options.release else RELEASES[-1].source if upgrades else ROOT
+        source = RELEASES[-1].source if options.release or upgrades else ROOT
         return Spec(seed, source, upgrades, tuple(options.steps), options.plant)
 
     passed = 0

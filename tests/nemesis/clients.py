@@ -47,7 +47,7 @@ async def attempt(cluster, site, write, **options):
 
 async def write_once(cluster, site, write, retry_s=None):
     """Make one call, after which Rejected is final. Return as `attempt`."""
-    options = {"retry_s": retry_s, "wait_s": retry_s + 15} if retry_s and site.is_current else {}
+    options = {"retry_s": retry_s, "wait_s": retry_s + 15} if retry_s else {}
     cluster.counts["calls with retry_s"] += bool(options)
     if (error := await attempt(cluster, site, write, **options)) and error.kind == "Rejected":
         write.outcome = "rejected"
@@ -72,7 +72,7 @@ async def burst(cluster, rng, count, retry_s):
             await trio.sleep(0.1)
 
     site, handle = rng.choice(cluster.voters), next(cluster.tickets)
-    send = with_retry_s if site.is_current and rng.random() < 0.5 else with_a_number
+    send = with_retry_s if rng.random() < 0.5 else with_a_number
     await site.insist("session", handle=handle)
     cluster.say(f"  {site.name} sends {count} commands ({send.__name__})")
     await for_each([new_write(cluster, rng, LARGE_BYTES) for _ in range(count)], send)
@@ -135,7 +135,7 @@ async def outbox(cluster, rng, fifo):
 async def reader(cluster, rng):
     while site := await pick(cluster, rng, 0.4):
         key, began_s = rng.choice(KEYS), trio.current_time()
-        options = {"retry_s": 12} if site.is_current and rng.random() < 0.5 else {}
+        options = {"retry_s": 12} if rng.random() < 0.5 else {}
         with suppress(Failed):
             found = await site.call("state", key=key, first=-1, **options)
             cluster.ledger.reads.append(Read(key, began_s, trio.current_time(), found[0] if found else None))
@@ -143,20 +143,20 @@ async def reader(cluster, rng):
 
 
 async def key_consumer(cluster, rng, key):
-    """Follow one key by its offset, at another site each time."""
+    """Follow one key by its position, at another site each time."""
     ledger = cluster.ledger
-    offset, cluster_id, run = 0, cluster.id, ledger.new_run(key)
+    position, of_cluster, run = "", cluster.id, ledger.new_run(key)
     while site := await pick(cluster, rng, 1.5, or_reader=True):
-        follow, began_s = rng.random() < 0.5, trio.current_time()
+        follow, began_s, cluster_id = rng.random() < 0.5, trio.current_time(), cluster.id
         try:
-            if cluster.version and cluster_id != cluster.id:  # the backup of a machine holds no log
-                offset, cluster_id, run = await site.call("checkpoint") << 32, cluster.id, ledger.new_run(key)
-            rows, offset, _ = await site.call("entries", key=key, after=offset, follow=follow)
+            rows, position = await site.call("entries", key=key, after=position, follow=follow)
         except Failed as error:
             if error.kind == "LogTruncated":
-                demand(cluster.version, f"{site.data} lacks entries of a plain log: {error.text}")
-                offset, run = error.first, ledger.new_run(key)
+                is_restored = position and of_cluster != cluster.id
+                demand(cluster.version or is_restored, f"{site.data} lacks entries of a plain log: {error.text}")
+                position, run = error.first, ledger.new_run(key)
             continue
+        of_cluster = cluster_id
         run += [(trio.current_time(), parcel) for parcel in ledger.saw(key, rows)]
         cluster.counts["entries consumed"] += len(rows)
         if run and not follow:
@@ -164,29 +164,24 @@ async def key_consumer(cluster, rng, key):
 
 
 async def log_consumer(cluster, rng):
-    """Follow all keys of a plain log: by cursor on one disk, and by checkpoint and ids when it changes to another."""
-    site, disk, start, checkpoint, ids = None, None, {}, 0, set()
+    """Follow all keys of a plain log. Another disk refuses the position, and then repeats entries, which have ids."""
+    site, position, ids = None, "", set()
     runs = {key: cluster.ledger.new_run(key) for key in KEYS}
     while other := await pick(cluster, rng, 1, or_reader=True):
         site = site if site and rng.random() < 0.85 else other
-        if site.data != disk:
-            disk, start = site.data, {"checkpoint": checkpoint}
         try:
-            rows, cursor, log_id = await site.call("entries", key=None, follow=True, **start)
+            rows, position = await site.call("entries", key=None, after=position, follow=True)
         except Failed as error:
             if error.kind == "LogTruncated":
-                demand("after" in start, f"{disk} lacks entries of a plain log: {error.text}")
-                disk = None
+                demand(position, f"{site.data} lacks entries of a plain log: {error.text}")
+                position = error.first
             continue
         cluster.ledger.saw(None, rows)
         for entry in map(Entry._make, rows):
-            if entry.checkpoint != checkpoint:
-                checkpoint, ids = entry.checkpoint, set()
             if entry.id not in ids:
                 ids.add(entry.id)
                 for key in cluster.ledger.writes[entry.parcel].keys:
                     runs[key].append((trio.current_time(), entry.parcel))
-        start = {"checkpoint": checkpoint} if cursor is None else {"after": cursor, "of": log_id}
 
 
 def load_of(cluster):

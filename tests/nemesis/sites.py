@@ -26,7 +26,7 @@ class Failed(Exception):
     kind: str
     text: str = ""
     reason: str = ""
-    first: int | None = None
+    first: str | None = None
     may_have_applied: bool | None = None
 
 
