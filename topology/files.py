@@ -24,6 +24,8 @@ MAX_FILE_BYTES: Final = 1 << 20
 
 SHORT_US: Final = 1_000
 """If no round trip of a matrix is as long, its numbers are probably seconds."""
+LONG_US: Final = 1_000_000
+"""If every round trip of a matrix is as long, its numbers are probably microseconds."""
 
 _ZIP: Final = b"PK\x03\x04"
 _TOML: Final = re.compile(r"^\s*(sites|rtt_ms)\s*=", re.MULTILINE)
@@ -95,8 +97,15 @@ def as_toml(matrix: Matrix) -> str:
 def _check_scale(matrix: Matrix, longest_us: int, has_unit: bool) -> list[str]:
     """Notice seconds that were written as milliseconds: regions are never all within a millisecond of each other.
 
-    Returns a note where the file names its unit, and raises ConfigError where it does not.
+    Returns a note where the file names its unit, and raises ConfigError where it does not. It also raises for
+    microseconds that would pass for milliseconds.
     """
+    shortest_us = min((matrix.between_us(*pair) for pair in combinations(matrix.sites, 2)), default=0)
+    if shortest_us >= LONG_US and not has_unit:
+        raise ConfigError(
+            f"no round trip is shorter than {shortest_us / 1000:g} ms: write the unit after each number, "
+            "'7000 us' for microseconds or '7000 ms'"
+        )
     if longest_us >= SHORT_US or len(matrix.sites) == 1:
         return []
     if not longest_us:
