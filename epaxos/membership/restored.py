@@ -13,16 +13,14 @@ from typing import Final
 
 import trio
 
-from epaxos.engine.epochs.position import PACKED_CHECKPOINT
-from epaxos.engine.submission import NO_CLIENT, Submit, UnthrottleSnapshot
+from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome
 from epaxos.engine.turn import Input
-from epaxos.errors import ConfigError, EpaxosError
+from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.membership.changes import Changes, Job
 from epaxos.membership.plan import Plan
 from epaxos.membership.role import Membership
 from epaxos.observe.log import Log
 from epaxos.observe.progress import Progress
-from epaxos.runtime.clock import now_us
 
 STEP_S: Final = 0.05
 """The interval at which both steps check their progress."""
@@ -48,15 +46,15 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
             f'has cluster_id = "{restored.cluster_id}"'
         )
     log.event("restoring", membership.restore_step)
-    snapshots, progress, asked_us = engine.snapshots, Progress(log, "replaying", "commands"), -math.inf
-    number = snapshots.checkpoint
-    while snapshots.checkpoint == number or snapshots.is_writing:
-        put(UnthrottleSnapshot(now_us() + RETRY_US))
-        if not membership.is_voter:
-            progress.at(engine.applied.commands)
-        elif snapshots.checkpoint == number and now_us() > asked_us + RETRY_US:
-            asked_us = now_us()
-            put(Submit(NO_CLIENT, 0, PACKED_CHECKPOINT, 1, now_us() + RETRY_US))
+    progress = Progress(log, "replaying", "commands")
+    while not membership.is_voter:
+        progress.at(engine.applied.commands)
+        await trio.sleep(STEP_S)
+    waiter, outcomes = trio.open_memory_channel[Outcome](1)
+    while True:
+        put(AskCheckpoint(waiter.send_nowait, RETRY_US, is_urgent=True))
+        if not isinstance(await outcomes.receive(), Rejected | Unknown):  # the log and the status tell of a failure
+            return
         await trio.sleep(STEP_S)
 
 

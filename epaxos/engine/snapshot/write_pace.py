@@ -61,7 +61,7 @@ class Pace(Sleeper):
 
     def unthrottle(self, item: UnthrottleSnapshot) -> None:
         """Write at the speed of the disk until the given time."""
-        self.unthrottled_until_us = item.until_us
+        self.unthrottled_until_us = max(self.unthrottled_until_us, item.until_us)
 
     def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
         """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""

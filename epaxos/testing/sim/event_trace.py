@@ -13,6 +13,7 @@ from typing import assert_never
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.health import PeerHealth
 from epaxos.engine.snapshot.backups import BeginMemoryBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
+from epaxos.engine.snapshot.requests import AskCheckpoint
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -157,6 +158,7 @@ class EventTrace:
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case (
                 MemoryFull()
+                | AskCheckpoint()
                 | UnthrottleSnapshot()
                 | BeginStaleBackup()
                 | BeginMemoryBackup()
