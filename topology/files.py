@@ -17,6 +17,7 @@ from typing import Final
 
 from epaxos.config.text_file import decode, parse_toml
 from epaxos.errors import ConfigError, ConfigWarning
+from epaxos.topology.cells import ZIP
 from epaxos.topology.matrix import MAX_RTT_MS, Matrix, check_square, nearest, place, position
 from epaxos.topology.table import read_table
 
@@ -27,7 +28,6 @@ SHORT_US: Final = 1_000
 LONG_US: Final = 1_000_000
 """If every round trip of a matrix is as long, its numbers are probably microseconds."""
 
-_ZIP: Final = b"PK\x03\x04"
 _TOML: Final = re.compile(r"^\s*(sites|rtt_ms)\s*=", re.MULTILINE)
 
 _KEYS: Final = ("description", "source", "sites", "rtt_ms")
@@ -70,7 +70,7 @@ def parse(data: bytes, *, name: str, where: str, sites: Sequence[str] = ()) -> M
     try:
         if len(data) > MAX_FILE_BYTES:
             raise ConfigError(f"longer than {MAX_FILE_BYTES} bytes")
-        if data.startswith(_ZIP):
+        if data.startswith(ZIP):
             raise ConfigError("a workbook or an archive: save the table as CSV")
         text = decode(data)
         if where.lower().endswith(".toml") or _TOML.search(text):

@@ -25,6 +25,7 @@ import hiredis
 from epaxos.bench.load.open_loop import STOPS_WITHIN_S, Site, Wire
 from epaxos.bench.load.resp import pack
 from epaxos.bench.load.schedule import Arrival, Kind, Shape
+from epaxos.bench.load.tally import failure_of
 
 TICK_US: Final = 1_000
 FROM_PER_S: Final = 200
@@ -67,15 +68,13 @@ class _Pipeline:
                 if arrival.at_us < 0:
                     continue
                 if at in self.errors:
-                    tally.fail(self.errors[at])
+                    tally.fail(arrival, failure_of(self.errors[at]), self.errors[at])
                 else:
-                    tally.answer(arrival.at_us, at_us - arrival.at_us, arrival.hot, arrival.kind is Kind.READ)
+                    tally.answer(arrival, at_us - arrival.at_us)
             first = replies
         for at, arrival in enumerate(self.arrivals[first:], first):
             if arrival.at_us >= 0:
-                tally.unknown += at < self.sent
-                tally.unsent += at >= self.sent
-                tally.because(self.lost or "no reply in time")
+                tally.fail(arrival, "unknown" if at < self.sent else "unsent", self.lost or "no reply in time")
 
 
 class Pipelines:

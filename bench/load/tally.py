@@ -7,12 +7,12 @@ from array import array
 from collections import Counter
 from dataclasses import dataclass, field
 from statistics import stdev
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from epaxos.bench.load.schedule import NOT_APPLIED, OUTCOME_UNKNOWN
+from epaxos.bench.load.schedule import NOT_APPLIED, OUTCOME_UNKNOWN, Arrival, Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 BEYOND_MIN: Final = 10
 """The least number of samples beyond a percentile, so a p99 needs 1,000. With fewer the figure would be chance."""
@@ -26,6 +26,26 @@ REASONS_MAX: Final = 16
 
 Sample = tuple[int, int, bool]
 """An acknowledged command: its intended send time and its latency in microseconds, and whether it only read."""
+
+Failure = Literal["rejected", "unknown", "error", "unsent"]
+"""`Tally` explains them."""
+
+
+class Ended(NamedTuple):
+    """A command and its outcome. The times count from its intended send time."""
+
+    arrival: Arrival
+    outcome: Literal["ok"] | Failure
+    took_us: int | None = None
+    """Until the reply to an acknowledged command."""
+    commit_us: int | None = None
+    """Until its replica knew the decision. Only virtual time shows that, and a read that skips the log has none."""
+
+
+def failure_of(error: str) -> Failure:
+    """Return what an error reply says about its command."""
+    code = error.partition(" ")[0]
+    return "rejected" if code in NOT_APPLIED else "unknown" if code == OUTCOME_UNKNOWN else "error"
 
 
 def rank(count: int, share: float) -> int | None:
@@ -76,9 +96,6 @@ class Tally:
     """The intended send times of those in `cold_us`, from the start of the load."""
     hot_due_us: array[int] = field(default_factory=_samples)
     """The intended send times of those in `hot_us`, from the start of the load."""
-    cold_reads: bytearray = field(default_factory=bytearray)
-    hot_reads: bytearray = field(default_factory=bytearray)
-    """For those in `cold_us` and `hot_us`: 1 if the command only read."""
     lag_us: array[int] = field(default_factory=_samples)
     """The delay of each command in the load generator itself. The latencies include it."""
     rejected: int = 0
@@ -91,27 +108,36 @@ class Tally:
     """The commands that were not sent before the end of the load, because every lane waited for a reply."""
     reasons: Counter[str] = field(default_factory=Counter)
     """Error text -> number of commands."""
+    _cold: list[Arrival] = field(default_factory=list)
+    _hot: list[Arrival] = field(default_factory=list)
+    """The commands of `cold_us` and of `hot_us`."""
+    _failed: list[Ended] = field(default_factory=list)
 
-    def answer(self, due_us: int, took_us: int, hot: bool, is_read: bool = False) -> None:
+    def answer(self, arrival: Arrival, took_us: int) -> None:
         """Count an acknowledged command. `took_us` counts from its intended send time."""
-        (self.hot_due_us if hot else self.cold_due_us).append(due_us)
-        (self.hot_us if hot else self.cold_us).append(took_us)
-        (self.hot_reads if hot else self.cold_reads).append(is_read)
+        (self._hot if arrival.hot else self._cold).append(arrival)
+        (self.hot_due_us if arrival.hot else self.cold_due_us).append(arrival.at_us)
+        (self.hot_us if arrival.hot else self.cold_us).append(took_us)
 
-    def fail(self, error: str) -> None:
-        """Count a command by the error that was its reply."""
-        code = error.partition(" ")[0]
-        if code in NOT_APPLIED:
-            self.rejected += 1
-        elif code == OUTCOME_UNKNOWN:
-            self.unknown += 1
-        else:
-            self.other += 1
-        self.because(error)
+    def fail(self, arrival: Arrival, failure: Failure, because: str = "") -> None:
+        """Count a failed command, and the text of its error if it has one."""
+        self._failed.append(Ended(arrival, failure))
+        self.rejected += failure == "rejected"
+        self.unknown += failure == "unknown"
+        self.other += failure == "error"
+        self.unsent += failure == "unsent"
+        if because:
+            self.because(because)
+
+    def ended(self) -> Iterator[Ended]:
+        """Yield all commands."""
+        for arrival, took_us in zip(self._cold + self._hot, self.cold_us + self.hot_us, strict=True):
+            yield Ended(arrival, "ok", took_us)
+        yield from self._failed
 
     def samples(self) -> list[Sample]:
         """Return the acknowledged commands."""
-        reads = map(bool, self.cold_reads + self.hot_reads)
+        reads = (each.kind is Kind.READ for each in self._cold + self._hot)
         return list(zip(self.cold_due_us + self.hot_due_us, self.cold_us + self.hot_us, reads, strict=True))
 
     @property

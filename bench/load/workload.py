@@ -49,7 +49,7 @@ class CellLoad:
     clients: int = 10
     rate_per_s: float = 2.5
     name: str = ""
-    """A key of `YCSB`, if the load is one of those."""
+    """A key of `YCSB`, or the name of a trace, if the load is one of those."""
     hot_share: float = 0.02
     zipf: float | None = None
     zipf_keys: int = 10_000
@@ -111,6 +111,10 @@ class CellLoad:
             keys=self.keys,
             lanes=math.ceil(min(_LANES_MAX, 4 + busiest_second)),
         )
+
+    def offered_per_s(self, sites: int) -> float:
+        """Return the mean rate of this number of sites together."""
+        return sites * self.shape(self.seconds).commands / self.seconds
 
     def check(self, sites: int) -> None:
         """Raise ConfigError if the schedule for this number of sites is too long."""

@@ -103,6 +103,8 @@ class Chart:
     """A sentence that a page shows instead of the chart, if the picture would show nothing."""
     ticks: Mapping[str, str] = field(default_factory=dict)
     """A group of bars -> its name under the axis, if that differs from its name in the CSV."""
+    is_on_page: bool = True
+    """False for one of many like charts, which only `--charts` writes."""
 
     @property
     def slug(self) -> str:

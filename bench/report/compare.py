@@ -24,11 +24,10 @@ from epaxos.bench.report.findings import (
 )
 from epaxos.bench.report.page import bullets, folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.protocols.registry import title_of
 from epaxos.terminal.tables import ms
 
 _DETAILED_MAX: Final = 3
-"""With more loads than this, only the first has charts of its own."""
+"""With more loads than this, a page has the charts of only the first load of each workload."""
 _LOGARITHMIC_FROM: Final = 30
 """The ratio of the highest offered load to the lowest, from which on their axis is logarithmic."""
 _FIVE: Final = {"CA": "California", "VA": "Virginia", "IR": "Ireland", "EU": "Ireland", "OR": "Oregon", "JP": "Japan"}
@@ -41,7 +40,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     found = Findings(result)
     subject = _subject(found)
     yield f"<h2>{html.escape(subject)}. {html.escape(real_or_virtual(result))}</h2>"
-    first, *others = list(found.loads)[: None if len(found.loads) <= _DETAILED_MAX else 1]
+    first, *others = found.loads
     yield from (by_site(found, first, kind) for kind in found.loads[first][0]["kinds"])
     yield from _finding(found)
     yield paragraph(found.method(), "dim")
@@ -52,8 +51,12 @@ def section(result: Result) -> Iterator[str | Chart]:
     yield from (paragraph(text, "caution") for text in found.cautions())
     yield paragraph(found.legend, "dim")
     yield from curves(found)
-    yield from (by_site(found, load, kind) for load in others for kind in found.loads[load][0]["kinds"])
-    yield from (distribution(found, load) for load in (first, *others))
+    details = [(load, by_site(found, load, kind)) for load in others for kind in found.loads[load][0]["kinds"]]
+    details += [(load, distribution(found, load)) for load in found.loads]
+    details += [(load, chart) for load in found.loads for chart in timelines(found, load)]
+    firsts = {cells[0]["keys"]: load for load, cells in reversed(found.loads.items())}.values()
+    shown = found.loads if len(found.loads) <= _DETAILED_MAX else firsts
+    yield from (replace(chart, is_on_page=load in shown) for load, chart in details)
     yield folded("The median at each site", table(*found.sites()))
     yield folded("Bounds, tails and costs", table(*found.costs()) + paragraph(found.about_costs(), "dim"))
     rows = [[site, *map(ms, row)] for site, row in zip(result["sites"], result["rtt_us"], strict=True)]
@@ -116,8 +119,7 @@ def _method(found: Findings, *fixed: str) -> str:
 
 def _label(found: Findings, cell: Result) -> str:
     """Return the system of a cell, as a legend names it."""
-    system = "classic EPaxos" if cell["is_scheduled"] is False else title_of(cell["protocol"])
-    leader = cell["leader"]
+    system, leader = cell["system"], cell["leader"]
     return system if leader is None else f"{system}, leader in {_regions(found).get(leader, leader)}"
 
 
@@ -155,6 +157,17 @@ def distribution(found: Findings, load: str) -> Chart:
             Series(cell["shown"], points, doubts=[bool(doubts(cell))] * len(points), label=_label(found, cell))
         )
     return Chart(f"All latencies, {load}", _method(found), "ms", "share of commands", lines, "curves")
+
+
+def timelines(found: Findings, load: str) -> Iterator[Chart]:
+    """Yield the mean and the longest latency of all commands, by the time at which they were due."""
+    for column, name in enumerate(("Mean", "Longest"), 1):
+        lines = []
+        for cell in found.loads[load]:
+            points = [(interval[0], interval[column] / 1000) for interval in cell["timeline"]]
+            doubted = [bool(doubts(cell))] * len(points)
+            lines.append(Series(cell["shown"], points, doubts=doubted, label=_label(found, cell)))
+        yield Chart(f"{name} latency over time, {load}", _method(found), "s from the start", "ms", lines)
 
 
 def curves(found: Findings) -> Iterator[Chart]:

@@ -104,6 +104,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     folder, data = tmp_path_factory.mktemp("files"), tmp_path_factory.mktemp("data")
     (folder / "mine.toml").write_text(first_block("reference/topology.md", "toml"))
     (folder / "mine.csv").write_text(first_block("reference/topology.md", "csv"))
+    (folder / "trace.csv").write_text(first_block("how-to/compare.md", "csv"))
     (folder / "crossing.txt").write_text(blocks(WRITING)[0].text)
     (folder / "backup.sh").write_text('#!/bin/sh\n[ "$*" = --full ] && [ "$EPAXOS_TOKEN" -gt 0 ]\n')
     (folder / "backup.sh").chmod(0o755)

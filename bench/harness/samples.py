@@ -1,0 +1,61 @@
+"""The raw data of a comparison: a CSV file with a row for each measured command (`epaxos bench compare --samples`)."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from epaxos.bench.harness.comparison import Cell
+from epaxos.bench.load import trace
+from epaxos.bench.load.tally import Ended
+from epaxos.errors import ConfigError
+
+COLUMNS: Final = (
+    *("cell", "protocol", "leader", "workload", "offered_per_s", "links", "disk"),
+    *trace.COLUMNS,
+    *("outcome", "commit_ms", "execute_ms"),
+)
+"""They include those of a trace, so the rows of one cell can be replayed."""
+
+_OPS: Final = {kind: op for op, kind in trace.OPS.items()}
+
+BySite = Mapping[str, Iterable[Ended]]
+
+
+class Samples:
+    """A file that grows by a cell at a time, so that it has the finished cells if the run ends early.
+
+    An older file of that name stays until the first cell has ended.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._cells = 0
+
+    def add(self, cell: Cell, commands: BySite) -> None:
+        """Write the commands of a cell in order of time. Raises ConfigError."""
+        self._cells += 1
+        # No column of text is left empty: pandas would read it as numbers until it meets the first word.
+        about = [self._cells, cell.protocol, cell.leader or "none", cell.workload, round(cell.offered_per_s, 3)]
+        about += [cell.links or "clean", cell.disk or "default"]
+        rows = sorted(((site, each) for site, own in commands.items() for each in own), key=lambda row: row[1][0].at_us)
+        try:
+            with self._path.open("w" if self._cells == 1 else "a", encoding="utf-8", newline="") as file:
+                writer = csv.writer(file, lineterminator="\n")
+                if self._cells == 1:
+                    writer.writerow(COLUMNS)
+                writer.writerows([*about, *_row(site, each)] for site, each in rows)
+        except OSError as error:
+            raise ConfigError(f"--samples {self._path}: cannot be written: {error.strerror}") from error
+
+
+def _row(site: str, ended: Ended) -> tuple[str, ...]:
+    arrival, outcome, took_us, commit_us = ended
+    keys = b" ".join(arrival.keys).decode()
+    return _ms(arrival.at_us), site, _OPS[arrival.kind], keys, outcome, _ms(commit_us), _ms(took_us)
+
+
+def _ms(us: int | None) -> str:
+    return "" if us is None else f"{us / 1_000:.3f}"
