@@ -71,6 +71,7 @@ def export(path: Path, as_json: bool) -> None:
     from epaxos.cli import backup as module
 
     console = Console(as_json)
+    console.make_private()
     keys = module.export(path, console)
     with redirect_stdout(sys.stderr):
         console.result({"keys": keys}, f"keys exported: {keys:,}")
