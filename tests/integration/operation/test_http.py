@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -17,11 +17,13 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from epaxos import Config, ConfigError, Replica, open_replica
+from epaxos import Config, ConfigError, EpaxosError, Replica, VersionedMachine, open_replica
 from epaxos.embedding.foreign import SyncReplica
 from epaxos.embedding.opening import PlainLog
 from epaxos.monitor import pages, server
+from epaxos.monitor.public import HIDDEN
 from epaxos.monitor.subject import CONNECTIONS_MAX
+from epaxos.observe.health import AWAITS_CODE
 from epaxos.observe.log import Log
 from tests.conftest import WITHIN_S
 
@@ -83,6 +85,41 @@ def test_the_pages(site: Site) -> None:
     families = {family.name: family for family in text_string_to_metric_families(site.get("/metrics")[1])}
     assert families["epaxos_executed_commands"].samples[0].value == 1
     assert site.get("/")[0] == 404
+
+
+def test_pages_hide_every_text_that_may_quote_a_command_or_an_exception(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quoted, status = "KeyError('4111-1111')", site.replica.status()
+    status |= dict.fromkeys(("damage", "directory_failure", "a_new_field"), quoted)
+    status |= {"code_defects": [quoted], "ready": False, "not_ready_reason": f"{AWAITS_CODE}a deploy: {quoted}"}
+    status["checkpoints"]["snapshot_failure"] = status["scrub"]["failure"] = quoted
+    monkeypatch.setattr(Replica, "status", lambda self: status)
+    assert site.get("/readyz") == (503, f"it waits for a deploy: {HIDDEN}\n")
+    assert "4111" not in site.get("/status")[1] + site.get("/metrics")[1]
+    assert json.loads(site.get("/status")[1])["code_defects"] == [HIDDEN]
+
+
+def test_pages_show_that_save_has_failed_but_not_its_exception(tmp_path: Path) -> None:
+    class Cards(VersionedMachine):
+        def apply(self, command: bytes) -> bytes:
+            return b""
+
+        def save(self) -> list[bytes]:
+            raise KeyError("4111-1111")
+
+        def load(self, chunks: Iterable[bytes]) -> None:
+            raise NotImplementedError
+
+    site = Site(tmp_path)
+    with site.open(Cards) as replica:
+        replica.propose(b"4111-1111")
+        assert HIDDEN not in site.get("/status")[1]
+        with pytest.raises(EpaxosError):
+            replica.snapshot(fresh=True)
+        assert "4111" in replica.status()["checkpoints"]["snapshot_failure"]
+        assert json.loads(site.get("/status")[1])["checkpoints"]["snapshot_failure"] == HIDDEN
+        assert not [page for page in ("/readyz", "/status", "/metrics") if "4111" in site.get(page)[1]]
 
 
 @pytest.mark.parametrize(
