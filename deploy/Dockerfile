@@ -10,7 +10,7 @@ COPY epaxos epaxos
 COPY tests/compiled.py tests/
 # The last step fails unless every extension was compiled.
 RUN python -m venv /opt/epaxos \
-    && /opt/epaxos/bin/pip install --no-cache-dir '.[certs]' \
+    && /opt/epaxos/bin/pip install --no-cache-dir . \
     && /opt/epaxos/bin/python -P tests/compiled.py
 
 FROM python:3.14-slim-bookworm

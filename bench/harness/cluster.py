@@ -87,7 +87,7 @@ class ClusterSpec:
     limits: Mapping[str, int] = field(default_factory=dict)
     """The table `limits` of `cluster.toml`."""
     tls: str | None = None
-    """The connections that are encrypted: `peers` or `all`."""
+    """The connections that are encrypted: `peers` through a `peer_key`, or `all` through certificates."""
     program: Sequence[str] = (sys.executable, "-m", "epaxos")
     """The command line `epaxos`."""
 
@@ -106,12 +106,15 @@ class LocalCluster:
         """Write `cluster.toml` and start every process. Does not wait until they serve."""
         config = self.spec.directory / "cluster.toml"
         config.write_text(await self._config_text(), encoding="utf-8")
-        if self.spec.tls:
-            from epaxos.security.authority import Authority  # it needs an extra
+        if self.spec.tls == "peers":
+            (key := self.spec.directory / "peer.key").touch(0o600)
+            key.write_text(secrets.token_hex(32), encoding="utf-8")
+        elif self.spec.tls:
+            from epaxos.security.authority import Authority  # its library is slow to import
 
             authority = Authority(Config.load(config))
             authority.create(days=365)
-            self._tls = client_context(authority.tls) if self.spec.tls == "all" else None
+            self._tls = client_context(authority.tls)
         for name in self.spec.names:
             if self.spec.wan is not None:
                 self.config_at(name).write_text(await self._config_text(name), encoding="utf-8")
@@ -347,7 +350,11 @@ class LocalCluster:
     async def _config_text(self, site: str | None = None) -> str:
         """Return the configuration with the addresses that `site` uses, or with the direct ones."""
         wan = self.spec.wan
-        lines = ['cluster = "local"', f"protocol = {json.dumps(self.spec.protocol)}", ""]
+        lines = ['cluster = "local"', f"protocol = {json.dumps(self.spec.protocol)}"]
+        if self.spec.lab is not None:  # only the lab's own regions reach its addresses
+            lines.append("trusted_network = true")
+        if self.spec.tls == "peers":
+            lines.append('peer_key = { file = "peer.key" }')
         for name in self.spec.names:
             lines += ["[[replica]]", f"name = {json.dumps(name)}"]
             for key, (host, port) in (("peer", self._peer[name]), ("client", self._client[name])):
@@ -358,8 +365,8 @@ class LocalCluster:
             lines += ["[leader]", f"preferred = {json.dumps(self.spec.leader)}", ""]
         if self.spec.limits:
             lines += ["[limits]", *(f"{key} = {value}" for key, value in self.spec.limits.items()), ""]
-        if self.spec.tls:
-            lines += ["[tls]", "" if self.spec.tls == "all" else 'clients = "off"']
+        if self.spec.tls == "all":
+            lines += ["[tls]", ""]
         if self.spec.watched:
             lines += ["[observe]", f"keys = {json.dumps(list(self.spec.watched))}", ""]
         return "\n".join(lines)

@@ -34,8 +34,7 @@ class LiveReplica:
         self._address = config.replica(name).client
         self._config = config.only(name)
         self._login = Login(config)
-        tls = config.tls
-        self._tls = tls if tls is not None and tls.clients in ("required", "mutual") else None
+        self._tls = config.tls_files if config.client_tls in ("required", "mutual") else None
 
     def connect(self) -> socket.socket:
         """Return a connection that has logged in, for a thread that blocks. Raises OSError and ConfigError."""

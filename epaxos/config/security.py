@@ -19,6 +19,8 @@ DEFAULT_USER: Final = "default"
 PEER_MODES: Final = ("required", "optional", "off")
 CLIENT_MODES: Final = ("mutual", *PEER_MODES)
 SECRET_BYTES_MAX: Final = 4096
+PEER_KEY_BYTES_MIN: Final = 32
+"""Whoever reaches a peer port can test guesses of the key, at any speed."""
 PREFIXES_MAX: Final = 64
 PREFIX_BYTES_MAX: Final = 256
 _CA: Final = "ca.crt"
@@ -52,6 +54,14 @@ class Secret:
         if not 0 < len(found) <= SECRET_BYTES_MAX:
             raise ConfigError(f"{source} must hold a secret of 1 to {SECRET_BYTES_MAX} bytes")
         return found
+
+
+def read_peer_key(key: Secret) -> bytes:
+    """Return the value of `peer_key`. Raises ConfigError."""
+    if len(key.value) < PEER_KEY_BYTES_MIN:
+        allowed = f"at least {PEER_KEY_BYTES_MIN} random characters, such as the output of `openssl rand -hex 32`"
+        raise BadValue(("peer_key",), "…", allowed)
+    return key.value
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""A small certificate authority for one cluster. It needs the extra `certs`; replicas and clients do not."""
+"""A small certificate authority for one cluster."""
 
 from __future__ import annotations
 
@@ -13,6 +13,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
 from epaxos.config import Config
 from epaxos.config.security import TlsConfig
 from epaxos.errors import ConfigError
@@ -20,15 +26,6 @@ from epaxos.net.encrypted import member_uri
 from epaxos.runtime import system
 from epaxos.security.certificates import read, refusal_reason
 from epaxos.storage.syncs import make_directory
-
-try:
-    from cryptography import x509
-    from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
-    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-except ImportError:
-    raise ConfigError("making certificates needs the package cryptography: pip install 'epaxos[certs]'") from None
 
 CA_DAYS: Final = 3650
 BACKDATED: Final = timedelta(hours=1)
@@ -71,7 +68,7 @@ class Authority:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self.tls = config.tls or TlsConfig()
+        self.tls = config.tls_files or TlsConfig()
         self.key_path = self.tls.ca_path.with_suffix(".key")
 
     def create(self, days: int, hosts: Sequence[str] = ()) -> None:

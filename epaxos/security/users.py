@@ -17,11 +17,6 @@ _ANONYMOUS: Final = UserConfig(name=DEFAULT_USER, role="admin", password=Secret(
 """The user of every connection while there are no users."""
 
 
-def open_door(ports: str) -> str:
-    """Return the warning about client ports beyond the loopback that ask for neither a password nor a certificate."""
-    return f"whoever reaches {ports} is an admin without a login, and can delete all data: set `password`, or add users"
-
-
 class Users:
     """The configured users. The two passwords are those of the user `default`, an admin. Raises ConfigError."""
 

@@ -34,7 +34,8 @@ def test_alerts_fire_for_a_certificate_a_dead_replica_and_a_lost_quorum(tmp_path
     with open_hosts(tmp_path, *NAMES) as hosts:
         hosts.publish()
         hosts.start(OUTSIDE, "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series")
-        hosts.run(OUTSIDE, "sh", "-ec", "epaxos config new CA=ca VA=va IR=ir --tls >cluster.toml; epaxos certs new")
+        (tmp_path / "cluster.toml").write_text('password = "word"\n')
+        hosts.run(OUTSIDE, "sh", "-ec", "epaxos config new CA=ca VA=va IR=ir --tls >>cluster.toml; epaxos certs new")
         with (tmp_path / "log").open("a") as log:
             ca, va, ir = (hosts.start(at, *UNIT_COMMAND.replace("%i", at.upper()).split(), stderr=log) for at in NAMES)
         until(lambda: (tmp_path / "log").read_text().count("address_unknown") == 3)

@@ -55,7 +55,7 @@ def _on_files(work: Callable[..., str]) -> Callable[..., None]:
         authority = Authority(replace(config, tls=config.tls or TlsConfig(dir=Path(config_path).parent / "certs")))
         advice, found = work(authority, **options), authority.summaries()
         if config.tls is None:
-            advice += f"\nTLS is off until {config_path} has a table [tls]: see `epaxos config explain tls.peers`."
+            advice += f"\nThey are unused until {config_path} has a table [tls]: see `epaxos config explain`."
         columns = [Column(title, right=False) for title in Summary._fields]
         table = render(columns, [[*each[:4], " ".join(each.hosts)] for each in found])
         console = Console(as_json)

@@ -34,6 +34,7 @@ from epaxos.observe.log import Log
 from epaxos.security import handshake
 from epaxos.security.authority import Authority
 from epaxos.security.certificates import _client_context, certificates_of
+from epaxos.security.exposure import Exposure
 from epaxos.security.tls import REVOKE_AFTER_S, Tls
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
@@ -479,11 +480,11 @@ async def test_warnings(
     autojump_clock: MockClock, cluster: Cluster, tmp_path: Path, host: str, mode: str, lines: int
 ) -> None:
     config, out = secured(cluster.config, tmp_path, peers=mode, clients=mode), io.StringIO()
-    config = replace(config, replicas=(replace(config.replicas[0], peer_listen=Address(host, 1)),))
-    tls = Tls(config, "CA", Log("CA", out=out))
-    tls.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})], lambda: True)
+    log = Log("CA", out=out)
+    exposure = Exposure(config, [Address(host, 1)], Mock(), log)
+    exposure.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})], has_password=True)
     with trio.move_on_after(1):
-        await tls.run()
+        await Tls(config, "CA", log).run()
     assert out.getvalue().count("tls_off") == lines and "tls_expiring" not in out.getvalue()
 
 

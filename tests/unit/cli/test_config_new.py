@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import redirect_stdout
+from pathlib import Path
+
 import pytest
 
 from epaxos import Config, cli
+from epaxos.terminal.console import Console
 
 
 def test_each_host_counts_its_own_ports(capsys: pytest.CaptureFixture[str]) -> None:
@@ -20,6 +24,47 @@ def test_containers_listen_elsewhere(capsys: pytest.CaptureFixture[str]) -> None
     assert cli.run(["config", "new", "CA=ca.test", "VA=va.test", "--listen", "0.0.0.0", "--http", "80"]) == 0
     own = Config.parse(capsys.readouterr().out).replica("VA")
     assert f"{own.peer_listen} {own.client_listen} {own.http}" == "0.0.0.0:7400 0.0.0.0:6379 0.0.0.0:80"
+
+
+@pytest.mark.parametrize(
+    ("words", "is_closed"),
+    [
+        ("CA=10.0.0.1 VA=127.0.0.1", True),
+        ("CA=ca.test --listen 127.0.0.1", True),
+        ("CA VA --listen *", True),
+        ("CA VA", False),
+        ("CA=localhost VA=::1", False),
+        ("CA=ca.test --tls", False),
+    ],
+)
+def test_config_new_draws_secrets_beyond_the_loopback_and_makes_their_file_private(
+    words: str, is_closed: bool, tmp_path: Path
+) -> None:
+    drawn = set()
+    for path in tmp_path / "one.toml", tmp_path / "two.toml":
+        with path.open("w") as file, redirect_stdout(file):
+            path.chmod(0o644)
+            assert cli.run(["config", "new", *words.split()]) == 0
+        config = Config.load(path)
+        drawn |= {config.password, config.peer_key and config.peer_key.value} - {None}
+        assert path.stat().st_mode & 0o777 == (0o600 if is_closed else 0o644)
+    assert [len(each) for each in drawn] == [64] * 4 * is_closed
+
+
+@pytest.mark.parametrize(
+    ("line", "mode"),
+    [
+        ("next_password='a'", 0o600),
+        ('login = { user = "a", "password" = "b" }', 0o600),
+        ('# secret = "old"', 0o600),
+        ('password = { file = "password" }', 0o644),
+    ],
+)
+def test_printed_configuration_is_private_with_a_secret_in_any_form(line: str, mode: int, tmp_path: Path) -> None:
+    with (path := tmp_path / "cluster.toml").open("w") as file, redirect_stdout(file):
+        path.chmod(0o644)
+        Console(True).configuration({"config": line}, line)
+    assert path.stat().st_mode & 0o777 == mode
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,9 @@ def test_secrets_come_from_files_and_variables(
         ("login.password=98765", "--set login.password=…"),
         ("login.passwd=98765", "did you mean login.password"),
         ("login.pwd=98765", "unknown key login.pwd"),
+        ("peer_key=98765-short", "at least 32 random characters"),
+        ("peerkey=98765", "did you mean peer_key"),
+        ("trusted_network=yes", "true or false"),
         ("pasword=98765", "did you mean password"),
         ("password:98765", "--set password…: expected key=value"),
         ("password 98765==", "expected key=value"),
@@ -111,6 +114,11 @@ def test_a_redis_url_in_the_wrong_place_is_repeated_without_its_password(
         ("replica.CA.client=ca.example:6379 tls.clients=required", True),
         ("replica.CA.client=ca.example:6379 tls.clients=mutual", False),
         ("replica.CA.client=ca.example:6379 password=word", False),
+        ("replica.CA.peer=ca.example:7400 password=word", True),
+        (f"replica.CA.peer=ca.example:7400 peer_key={'k' * 32}", False),
+        ("replica.CA.peer=ca.example:7400 tls.peers=optional", False),
+        ("replica.CA.peer=ca.example:7400 replica.CA.peer_listen=localhost:7400", False),
+        ("replica.CA.peer_listen=*:7400 replica.CA.client_listen=*:6379 trusted_network=true", False),
     ],
 )
 def test_config_check_names_an_open_door(
@@ -118,7 +126,18 @@ def test_config_check_names_an_open_door(
 ) -> None:
     (file := tmp_path / "cluster.toml").write_text(cluster_text())
     assert run(["config", "check", str(file), *(f"--set={each}" for each in overrides.split())]) == 0
-    assert ("whoever reaches CA at" in capsys.readouterr().err) == is_open
+    assert ("whoever reaches" in capsys.readouterr().err) == is_open
+
+
+def test_peer_key_in_a_file_is_read_and_checked_only_for_a_replica(
+    tmp_path: Path, cluster_text: ClusterText, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "cluster.toml").write_text('peer_key = { file = "key" }\n' + cluster_text())
+    Client(file)
+    for length, code in (31, 2), (32, 0):
+        (tmp_path / "key").write_text("k" * length + "\n")
+        assert run(["config", "check", str(file), "--as", "CA"]) == code
+        assert ("at least 32" in capsys.readouterr().err) == bool(code)
 
 
 def test_a_password_in_a_pipe_is_read_once(cluster_text: ClusterText) -> None:
