@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 from click.testing import CliRunner
 
-from epaxos.bench.__main__ import bench
-from epaxos.bench.experiments.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.cli.status import table
 from epaxos.command import Batch
 from epaxos.engine.submission import Limits
 from epaxos.topology import Matrix, load
+from tests.kit.bench.__main__ import bench
+from tests.kit.bench.catchup import CatchupOptions, CatchupResult, as_table, run_catchup
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from epaxos.bench.__main__ import bench
-from epaxos.bench.experiments.recovery import RecoveryOptions, as_table, run_recovery
+from tests.kit.bench.__main__ import bench
+from tests.kit.bench.recovery import RecoveryOptions, as_table, run_recovery
 
 pytestmark = pytest.mark.slow
 

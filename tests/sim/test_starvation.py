@@ -7,8 +7,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from epaxos.bench.__main__ import bench
-from epaxos.bench.experiments.hotkey import HotkeyOptions, HotkeyResult, as_table, run_hotkey
+from tests.kit.bench.__main__ import bench
+from tests.kit.bench.hotkey import HotkeyOptions, HotkeyResult, as_table, run_hotkey
 
 pytestmark = pytest.mark.slow
 

@@ -4,11 +4,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from epaxos.bench.faults import kill
 from epaxos.bench.load.resp import ErrorReply
 from epaxos.bench.load.schedule import NOT_APPLIED
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
+from tests.kit.bench import kill
 
 REJECTIONS = [Rejected(reason, "a detail") for reason in sorted(Rejected.REASONS)]
 

@@ -6,11 +6,11 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from epaxos.bench.__main__ import bench
-from epaxos.bench.faults import powercut
-from epaxos.bench.faults.powercut import Outcome, PowercutOptions, PowercutResult
-from epaxos.bench.faults.powercut_guest import SHARED, SITES, keys, majority
 from epaxos.errors import ConfigError
+from tests.kit.bench import powercut
+from tests.kit.bench.__main__ import bench
+from tests.kit.bench.powercut import Outcome, PowercutOptions, PowercutResult
+from tests.kit.bench.powercut_guest import SHARED, SITES, keys, majority
 
 
 def everywhere(**values: int) -> dict[str, dict[str, int]]:
@@ -86,4 +86,4 @@ def test_without_its_programs_it_says_what_to_install(monkeypatch: pytest.Monkey
     with pytest.raises(ConfigError, match="user-mode-linux"):
         trio.run(powercut.run_powercut, PowercutOptions())
     ran = CliRunner().invoke(bench, ["powercut", "--help"])
-    assert "epaxos bench powercut --cuts 20" in ran.output
+    assert "python -m tests.kit.bench powercut --cuts 20" in ran.output

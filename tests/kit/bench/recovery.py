@@ -215,7 +215,7 @@ def recovery(**chosen: Any) -> RecoveryOptions:
     """Measure how soon the other replicas finish the instances of a dead coordinator, in virtual time.
 
     \b
-    Example: epaxos bench recovery --matrix gryff5 --runs 200
+    Example: python -m tests.kit.bench recovery --matrix gryff5 --runs 200
     """
     return RecoveryOptions(**chosen)
 

@@ -154,7 +154,7 @@ def sessions(**chosen: Any) -> SessionOptions:
     """Increment counters through three replicas that are killed in turn with -9. Every counter must be exact.
 
     \b
-    Example: epaxos bench sessions --seconds 20
+    Example: python -m tests.kit.bench sessions --seconds 20
     """
     return SessionOptions(**chosen)
 

@@ -229,9 +229,9 @@ def election(**chosen: Any) -> ElectionOptions:
     """Kill the leader of many clusters for good, in virtual time, and measure the time until the next commit.
 
     \b
-    Example: epaxos bench election --runs 200
+    Example: python -m tests.kit.bench election --runs 200
     """
     return ElectionOptions(**chosen)
 
 
-EXPERIMENT: Final = Experiment("elections", election, run_elections, as_table, to_json, command_name="election")
+EXPERIMENT: Final = Experiment("election", election, run_elections, as_table, to_json)

@@ -196,7 +196,7 @@ def hotkey(**chosen: Any) -> HotkeyOptions:
     """Load one hot key under classic EPaxos, open loop, in virtual time: every command must execute within a bound.
 
     \b
-    Example: epaxos bench hotkey --matrix gryff5
+    Example: python -m tests.kit.bench hotkey --matrix gryff5
     """
     return HotkeyOptions(**chosen)
 

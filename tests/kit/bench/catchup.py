@@ -235,7 +235,7 @@ def catchup(**chosen: Any) -> CatchupOptions:
     """Measure how soon a returning replica catches up, and the latency at the others meanwhile, in virtual time.
 
     \b
-    Example: epaxos bench catchup --away 20000
+    Example: python -m tests.kit.bench catchup --away 20000
     """
     return CatchupOptions(**chosen)
 

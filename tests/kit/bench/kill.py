@@ -388,9 +388,9 @@ def kill(**chosen: Any) -> KillOptions:
     """Kill replicas with -9 under load: measure the gaps at the other sites, and check that nothing is lost.
 
     \b
-    Examples: epaxos bench kill --matrix gryff5 --victims OR
-              epaxos bench kill --victims 2 --every 6 --seconds 60
-              epaxos bench kill --protocol raft --victims leader --every 3 --seconds 60
+    Examples: python -m tests.kit.bench kill --matrix gryff5 --victims OR
+              python -m tests.kit.bench kill --victims 2 --every 6 --seconds 60
+              python -m tests.kit.bench kill --protocol raft --victims leader --every 3 --seconds 60
     """
     return KillOptions(**chosen)
 

@@ -30,12 +30,12 @@ from typing import Annotated, Any, Final
 import click
 import trio
 
-from epaxos.bench.faults.powercut_guest import SHARED, SITES, WORD
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import Flag, flags_of
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.terminal.tables import Column, render
 from epaxos.topology.lab import machine
+from tests.kit.bench.powercut_guest import SHARED, SITES, WORD
 
 FORMAT: Final = "mkfs.ext4"
 IMAGE_BYTES: Final = 1 << 30
@@ -50,7 +50,8 @@ Progress = Callable[[str], None]
 
 INIT: Final = """
 mount -t ext4 /dev/ubda {mount} || echo "{word} broken the disk cannot be mounted"
-exec {python} -m epaxos.bench.faults.powercut_guest {mount} {logs} {replicas} {cuts} {mode}
+cd {checkout}
+exec {python} -m tests.kit.bench.powercut_guest {mount} {logs} {replicas} {cuts} {mode}
 """
 
 
@@ -215,6 +216,7 @@ class Machine:
             mount=mount,
             logs=directory,
             word=WORD,
+            checkout=Path(__file__).parents[3],
             python=sys.executable,
             mode="synced" if synced else "unsynced",
         )
@@ -328,7 +330,7 @@ def powercut(**chosen: Any) -> PowercutOptions:
     The machine is a user-mode Linux with a disk in an image file (Debian: apt-get install user-mode-linux).
 
     \b
-    Example: epaxos bench powercut --cuts 20
+    Example: python -m tests.kit.bench powercut --cuts 20
     """
     return PowercutOptions(**chosen)
 

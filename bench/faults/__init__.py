@@ -1,1 +1,0 @@
-"""Fault injection on real processes, with a check of the outcome."""

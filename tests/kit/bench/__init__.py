@@ -1,0 +1,1 @@
+"""Benchmarks and fault tests that only this project's tests and checks run."""
