@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, closing
 from typing import Annotated, Any
 
-from fastapi import FastAPI, HTTPException, Query, Request
+from fastapi import Depends, FastAPI, HTTPException, Query, Request
 from fastapi.responses import JSONResponse
 
 import epaxos
@@ -115,23 +115,37 @@ class Backlog:
             return frozenset([entry.id async for entry in self._replica.log(after=saved, follow=False)])
 
 
-@asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    site, config, app.state.gap = os.environ["SITE"], epaxos.Config.load("cluster.toml"), None
-    try:
-        with closing(sqlite3.connect(f"{site}.db")) as app.state.db:
-            opening = epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log)
-            async with opening as app.state.replica, asyncio.TaskGroup() as tasks:
-                app.state.backlog = Backlog(app.state.replica, app.state.db)
-                projecting = tasks.create_task(project(app.state.replica, app.state.db))
-                yield
-                projecting.cancel()
-    except Exception:
-        log.exception("the replica or its projection has failed")
+async def run_replica() -> None:
+    site, config = os.environ["SITE"], epaxos.Config.load("cluster.toml")
+    with closing(sqlite3.connect(f"{site}.db")) as app.state.db:
+        async with epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log) as replica:
+            app.state.replica, app.state.backlog = replica, Backlog(replica, app.state.db)
+            await project(replica, app.state.db)
+            await replica.serve_forever()
+
+
+def end_on_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        log.error("the replica or its projection has failed", exc_info=task.exception())
         os._exit(1)  # uvicorn would go on without them
 
 
-app = FastAPI(lifespan=lifespan)
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    app.state.replica = app.state.gap = None
+    running = asyncio.create_task(run_replica())  # on an empty disk, the replica opens only once it is promoted
+    running.add_done_callback(end_on_failure)
+    yield
+    running.cancel()
+    await asyncio.wait([running])
+
+
+async def require_replica() -> None:
+    if app.state.replica is None:
+        raise HTTPException(503, "this site is starting")
+
+
+app = FastAPI(lifespan=lifespan, dependencies=[Depends(require_replica)])
 
 
 @app.post("/accounts/{account}")

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -72,7 +73,7 @@ class Service:
         await self.programs[site].process.wait()
 
     async def ask(self, site, path):
-        """Return the answer, or the code of an error as a text. Return None if the site does not listen."""
+        """Return the answer, or the code of an error as a text. Return None if the site is down or starting."""
 
         def send():
             url, method = (
@@ -84,7 +85,7 @@ class Service:
                     return json.load(response)
             except urllib.error.HTTPError as error:
                 with error:
-                    return str(error.code)
+                    return None if b"is starting" in error.read() else str(error.code)
             except urllib.error.URLError:
                 return None
 
@@ -180,6 +181,30 @@ async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_health(servi
     await service.start("CA")
     health = await epaxos(folder, "health")
     assert health.code == 1 and "Ledger.apply gave other results" in health.out + health.err
+
+
+@pytest.mark.trio
+async def test_a_site_that_waits_for_its_promotion_answers_503_and_ends_at_sigterm(service, folder):
+    def status():
+        try:
+            urllib.request.urlopen(f"http://127.0.0.1:{service.ports['VA']}/lag", timeout=WITHIN_S).close()
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+        except urllib.error.URLError:
+            return None
+
+    config = folder / "cluster.toml"
+    config.write_text(f'cluster_id = "running"\n{config.read_text()}')
+    service.monkeypatch.setenv("SITE", "VA")
+    async with running(folder, "-m", "uvicorn", "service:app", "--port", str(service.ports["VA"])) as site:
+        with trio.fail_after(WITHIN_S):
+            while (code := await trio.to_thread.run_sync(status)) is None:
+                assert site.process.returncode is None
+                await trio.sleep(0.1)
+            assert code == 503
+            site.process.terminate()
+            assert await site.process.wait() in (0, -signal.SIGTERM)
 
 
 def saved_checkpoint(file):
