@@ -20,6 +20,7 @@ from unittest.mock import patch
 
 import pytest
 import trio
+from trio._core._wakeup_socketpair import WakeupSocketpair
 from trio.testing import MockClock
 
 TICKS = 25
@@ -29,6 +30,7 @@ CHILDRENS_SHARE = 0.1
 
 _WATCHES: list[_Watch] = []
 _SET_WAKEUP_FD = signal.set_wakeup_fd
+_CLOSE_WAKEUP = WakeupSocketpair.close
 
 
 class Hung(BaseException):
@@ -42,7 +44,7 @@ def watched(limit_s: float) -> Iterator[None]:
     before = signal.signal(signal.SIGALRM, watch.tick)
     signal.setitimer(signal.ITIMER_REAL, limit_s / TICKS, limit_s / TICKS)
     try:
-        with patch("signal.set_wakeup_fd", _set_wakeup_fd):
+        with patch("signal.set_wakeup_fd", _set_wakeup_fd), patch.object(WakeupSocketpair, "close", _close_wakeup):
             yield
     except BaseException:
         if not watch.report:
@@ -121,6 +123,13 @@ def _set_wakeup_fd(fd: int, **options: bool) -> int:
     if _is_in_trio() and isinstance(trio.lowlevel.current_clock(), MockClock):
         return -1
     return _SET_WAKEUP_FD(fd, **options)
+
+
+def _close_wakeup(pair: WakeupSocketpair) -> None:
+    """trio closes its wakeup file before it withdraws it. A tick between the two would fail the test with an OSError."""
+    if pair.old_wakeup_fd is not None:
+        signal.set_wakeup_fd(pair.old_wakeup_fd)
+    _CLOSE_WAKEUP(pair)
 
 
 def _raise_hung() -> None:

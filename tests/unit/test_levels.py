@@ -3,15 +3,19 @@
 import ast
 import os
 import re
+import signal
+import socket
 import subprocess
 import sys
 
 import pytest
+import trio
 
 from tests import levels
 from tests.conftest import WITHIN_S
 from tests.operands import Operands
 from tests.unrun import unrun
+from tests.watchdog import watched
 
 TESTS = {
     "test_one.py": """
@@ -97,6 +101,19 @@ def test_a_test_that_hangs_fails_and_names_where_it_waited(tmp_path, repository)
     assert "5 failed, 1 passed" in done.stdout, done.stdout
     for place in ("in test_a_thread", ": sleep 900", "in test_a_loop", "in answer", "in pings"):
         assert place in done.stdout
+
+
+def test_a_tick_of_the_watchdog_finds_no_closed_wakeup_file_at_the_end_of_trio(monkeypatch):
+    def close_and_tick(closed, close=socket.socket.close):
+        close(closed)
+        signal.raise_signal(signal.SIGALRM)
+
+    errors = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+    with monkeypatch.context() as patch, watched(WITHIN_S):
+        patch.setattr(socket.socket, "close", close_and_tick)
+        trio.run(trio.lowlevel.checkpoint)
+    assert errors == []
 
 
 def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsys):
