@@ -126,7 +126,7 @@ def _set_wakeup_fd(fd: int, **options: bool) -> int:
 
 
 def _close_wakeup(pair: WakeupSocketpair) -> None:
-    """trio closes its wakeup file before it withdraws it. A tick between the two would fail the test with an OSError."""
+    """trio closes its wakeup file before it withdraws it. A tick between the two would fail the test."""
     if pair.old_wakeup_fd is not None:
         signal.set_wakeup_fd(pair.old_wakeup_fd)
     _CLOSE_WAKEUP(pair)
