@@ -1,5 +1,7 @@
 """Gives its vote to an initial member that starts for the first time after a change of epoch.
 
+Only an older cluster has such members: it may have begun with a majority.
+
 An empty directory votes only in epoch 0. Later it joins as a learner, since the peers that knew an earlier disk of its
 name may have left the cluster. But a program changes the epoch with one call of `local_reads`, perhaps before its last
 site has started. So the voters replace a member that they have never met by the learner of its name.

@@ -65,6 +65,7 @@ async def test_clients_never_take_the_files_of_links(tmp_path: Path, cluster_tex
             # The last to come is told why it cannot stay.
             assert await idle[-1].receive_some() == b"-ERR max number of clients reached\r\n"
             await until("clients_refused", ca)
+            await start("IR")
             await until("peer_up", await start("VA"))
             await idle[0].send_all(b"SET k v\r\n")
             assert await idle[0].receive_some() == b"+OK\r\n"

@@ -5,12 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.support.cluster import Cluster
+from tests.kit.operations.older import older_bootstrap
+from tests.support.cluster import Cluster, linked
 
 
 def join(cluster: Cluster, place: str, name: str | None = None, **options: Any) -> None:
     cluster.add(place, name)
     cluster.launch(place, join=True, **options)
+
+
+async def start_early(cluster: Cluster, *names: str) -> None:
+    """Begin a cluster with only these voters, as an older release could. The others are its late sites."""
+    with older_bootstrap():
+        await cluster.start(*names)
+    await linked(cluster)
 
 
 async def wipe(cluster: Cluster, *names: str) -> None:

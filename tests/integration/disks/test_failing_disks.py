@@ -12,6 +12,7 @@ import epaxos
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import History, Outcomes, caught_up, linked, quiet, tasks
+from tests.support.members import start_early
 
 pytestmark = pytest.mark.trio
 
@@ -102,7 +103,7 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: Mock
 async def test_a_replica_that_no_peer_has_met_can_join_with_a_new_disk(
     autojump_clock: MockClock, idle: Cluster
 ) -> None:
-    await idle.start("CA", "VA")
+    await start_early(idle, "CA", "VA")
     await linked(idle)
     idle.disks["IR"] = VirtualDisk()
     await idle.start("IR")
@@ -113,7 +114,7 @@ async def test_a_replica_that_no_peer_has_met_can_join_with_a_new_disk(
 async def test_a_peer_is_not_linked_until_there_is_disk_space_to_record_it(
     autojump_clock: MockClock, idle: Cluster
 ) -> None:
-    await idle.start("CA", "IR")
+    await start_early(idle, "CA", "IR")
     await linked(idle)
     idle.disks["CA"].free_bytes = 10
     await idle.start("VA")

@@ -50,8 +50,9 @@ async def test_a_new_cluster_serves_whatever_code_its_read_replica_has(
         assert await cluster.replicas["CA"].propose(b"x") == answer
 
 
-async def test_a_majority_bootstraps_a_cluster_under_the_version_of_its_code(autojump_clock, cluster_text):
+async def test_a_majority_of_a_new_cluster_serves_under_the_version_of_its_code(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), New) as cluster:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await cluster.start()
+        await cluster.stop("IR")
         assert await cluster.replicas["CA"].propose(b"x") == b"2"

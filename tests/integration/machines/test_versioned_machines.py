@@ -17,7 +17,7 @@ from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
 from tests.support.cluster import linked, running, set_world, small, until
 from tests.support.health import statuses
-from tests.support.members import wipe
+from tests.support.members import start_early, wipe
 
 
 class Released(epaxos.StateMachine):
@@ -269,7 +269,7 @@ async def test_switch_awaits_the_old_voters_of_a_latecomer_with_new_code(autojum
     """The latecomer has run no command, so by itself it cannot tell its cluster from a new one."""
     async with open_cluster(small(cluster_text(3)), Released, seed=seed) as cluster:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await start_early(cluster, "CA", "VA")
         await pay(cluster.replicas["CA"])
         await trio.sleep(5 + 0.37 * seed)
         cluster._make = Second

@@ -1,7 +1,6 @@
-"""Replicas link only if they know no member by different disks."""
+"""Replicas link only if they know no member by different disks. Only an older release bootstraps one id twice."""
 
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
@@ -9,8 +8,8 @@ import trio
 from epaxos.errors import StateFetched
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.support.cluster import History, running, set_world, small, until
-from tests.support.members import put
+from tests.support.cluster import History, set_world, small, until
+from tests.support.members import put, start_early
 
 pytestmark = pytest.mark.trio
 
@@ -20,12 +19,12 @@ async def second_bootstrap(cluster_text):
     """CA and VA have taken a write. Now CA runs without its volume, with IR. Yield the cluster and that volume."""
     async with open_cluster(small(cluster_text(3)), History) as cluster:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await start_early(cluster, "CA", "VA")
         await put(cluster, "CA", b"first")
         await trio.sleep(1)
         await cluster.stop()
         volume, cluster.disks["CA"] = cluster.disks["CA"], VirtualDisk()
-        await cluster.start("CA", "IR")
+        await start_early(cluster, "CA", "IR")
         await trio.sleep(1)
         yield cluster, volume
 
@@ -69,7 +68,7 @@ async def test_learner_without_records_stays_the_witness_of_a_lost_disk(autojump
     """Only VA and IR have the second write, and lose their volumes in turn. CA has never met IR."""
     async with open_cluster(small(cluster_text(3)), History) as cluster:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await start_early(cluster, "CA", "VA")
         await put(cluster, "CA", b"first")
         await trio.sleep(1)
         await cluster.stop("CA")
@@ -95,7 +94,7 @@ async def test_late_site_between_two_sides_joins_neither_and_points_to_the_remed
         set_world(cluster)
         for third in ("IR", "OR"):
             cluster.disks.update(CA=VirtualDisk(), VA=VirtualDisk())
-            await cluster.start("CA", "VA", third)
+            await start_early(cluster, "CA", "VA", third)
             await put(cluster, third)
             await cluster.stop()
         await cluster.start("IR", "OR")
@@ -109,7 +108,7 @@ async def test_late_site_between_two_sides_joins_neither_and_points_to_the_remed
 async def test_disk_that_is_met_later_becomes_known_over_existing_links(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await start_early(cluster, "CA", "VA")
         await put(cluster, "CA")
         cluster.network.cut("VA", "IR")
         await cluster.start("IR")
@@ -118,24 +117,15 @@ async def test_disk_that_is_met_later_becomes_known_over_existing_links(autojump
         assert cluster.disks["IR"].known("VA").disk == cluster.disks["VA"].id
 
 
-async def test_voter_with_data_logs_the_line_that_its_file_lacks(autojump_clock, cluster):
-    await put(cluster, "CA")
-    await trio.sleep(1)
-    for cluster_id in ("", "test"):
-        await cluster.stop("CA")
-        cluster.config = replace(cluster.config, cluster_id=cluster_id)
-        await cluster.start("CA")
-    (event,) = cluster.events("CA", "cluster_id_missing")
-    assert 'cluster_id = "test"' in event["text"]
-
-
 @pytest.mark.parametrize("change", ["replace", "remove"])
 async def test_forgotten_directory_of_a_former_voter_is_refused(autojump_clock, cluster_text, change):
-    async with running(small(cluster_text(3))) as cluster:
+    async with open_cluster(small(cluster_text(3)), History) as cluster:
+        set_world(cluster)
+        await start_early(cluster)
         await put(cluster, "CA", b"trial")
         await cluster.stop()
         cluster.disks.update(CA=VirtualDisk(), VA=VirtualDisk())
-        await cluster.start("CA", "VA")
+        await start_early(cluster, "CA", "VA")
         await put(cluster, "CA")
         if change == "replace":
             cluster.add("IR2", "IR")

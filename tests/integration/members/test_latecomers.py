@@ -1,4 +1,4 @@
-"""An initial member that starts for the first time after a change of epoch."""
+"""An initial member of an older cluster that starts for the first time after a change of epoch."""
 
 import pytest
 import trio
@@ -6,14 +6,14 @@ import trio
 from epaxos import Rejected
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import History, set_world, small, until
-from tests.support.members import named, put, wipe
+from tests.support.members import named, put, start_early, wipe
 
 pytestmark = pytest.mark.trio
 
 
-async def start_early(cluster, *names):
+async def start_and_change(cluster, *names):
     set_world(cluster)
-    await cluster.start(*names)
+    await start_early(cluster, *names)
     await cluster.replicas["CA"].local_reads("")
     await put(cluster, "CA")
 
@@ -21,7 +21,7 @@ async def start_early(cluster, *names):
 @pytest.mark.parametrize("protocol", ["epaxos", "raft", "paxos", "vr", "zab"])
 async def test_latecomer_becomes_a_voter_by_itself(autojump_clock, cluster_text, protocol):
     async with open_cluster(small(cluster_text(3), protocol), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         cluster.launch("IR")
         await until(lambda: "IR" in cluster.replicas)
         assert "starts for the first time" in cluster.events("IR", "learning")[-1]["text"]
@@ -32,7 +32,7 @@ async def test_latecomer_becomes_a_voter_by_itself(autojump_clock, cluster_text,
 
 async def test_two_latecomers_become_voters_at_once(autojump_clock, cluster_text):
     async with open_cluster(config := small(cluster_text(5)), History) as cluster:
-        await start_early(cluster, *config.names[:3])
+        await start_and_change(cluster, *config.names[:3])
         for name in config.names[3:]:
             cluster.launch(name)
         await until(lambda: len(cluster.replicas) == 5)
@@ -41,7 +41,7 @@ async def test_two_latecomers_become_voters_at_once(autojump_clock, cluster_text
 
 async def test_learner_that_asked_to_join_waits_for_the_operator(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         cluster.launch("IR", join=True)
         await trio.sleep(20)
         assert named(cluster, "CA", "learner") == "IR"
@@ -50,7 +50,7 @@ async def test_learner_that_asked_to_join_waits_for_the_operator(autojump_clock,
 
 async def test_new_disk_of_a_voter_that_was_met_waits_for_the_operator(autojump_clock, cluster_text):
     async with open_cluster(config := small(cluster_text(5)), History) as cluster:
-        await start_early(cluster, *config.names[:4])
+        await start_and_change(cluster, *config.names[:4])
         await wipe(cluster, "IR")
         await trio.sleep(20)
         assert named(cluster, "CA", "learner") == "IR" and "IR" not in cluster.replicas
@@ -58,7 +58,7 @@ async def test_new_disk_of_a_voter_that_was_met_waits_for_the_operator(autojump_
 
 async def test_voters_log_why_a_latecomer_waits_and_the_remedy_works(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         await cluster.stop("CA")
         cluster._make = type("NewFormat", (History,), {"snapshot_version": 1})
         await cluster.start("CA")
@@ -76,7 +76,7 @@ async def test_voters_log_why_a_latecomer_waits_and_the_remedy_works(autojump_cl
 @pytest.mark.parametrize("moment", ["before", "during", "after"])
 async def test_replace_succeeds_around_the_promotion_of_a_latecomer(autojump_clock, cluster_text, at, moment):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         cluster.launch("IR")
         await until(lambda: moment != "during" or any(each.changes.active for each in cluster.replicas.values()))
         await until(lambda: moment != "after" or "IR" in cluster.replicas)
@@ -87,7 +87,7 @@ async def test_replace_succeeds_around_the_promotion_of_a_latecomer(autojump_clo
 
 async def test_replace_moves_a_site_that_was_just_promoted(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         await cluster.start("IR")
         await trio.sleep(1)
         async with trio.open_nursery() as nursery:
@@ -101,7 +101,7 @@ async def test_replace_moves_a_site_that_was_just_promoted(autojump_clock, clust
 async def test_replace_needs_a_learner_long_after_the_promotion(autojump_clock, cluster_text, monkeypatch):
     monkeypatch.setattr("epaxos.membership.changes.PROMOTED_S", 2)
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         await cluster.start("IR")
         await trio.sleep(3)
         await cluster.replicas["CA"].settle()
@@ -111,7 +111,7 @@ async def test_replace_needs_a_learner_long_after_the_promotion(autojump_clock, 
 
 async def test_voter_without_a_quorum_does_not_ask_to_start_the_latecomer(autojump_clock, cluster_text):
     async with open_cluster(small(cluster_text(3)), History) as cluster:
-        await start_early(cluster, "CA", "VA")
+        await start_and_change(cluster, "CA", "VA")
         await cluster.stop("CA")
         cluster.launch("IR")
         await until(lambda: cluster.events("VA", "change_postponed"))

@@ -307,7 +307,8 @@ async def test_learners_of_another_cluster_or_machine_are_refused(autojump_clock
     cluster._make = type("Store", (cluster._make,), {"machine_name": "key-value"})
     join(cluster, "JP")
     await trio.sleep(1)
-    assert "cluster_id: test here, restored there" in str(cluster.events("OR", "peer_refused"))
+    cluster_id = cluster.replicas["CA"].status()["cluster_id"]
+    assert f"cluster_id: {cluster_id} here, restored there" in str(cluster.events("OR", "peer_refused"))
     assert "state machine: opaque here, key-value there" in str(cluster.events("JP", "peer_refused"))
     assert not named(cluster, "CA", "learner")
 

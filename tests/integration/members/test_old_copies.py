@@ -19,6 +19,7 @@ from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import ClusterText
 from tests.support.cluster import History, caught_up, linked, running
+from tests.support.members import start_early
 
 pytestmark = pytest.mark.trio
 
@@ -206,13 +207,13 @@ async def test_wiped_replicas_found_no_cluster_while_a_survivor_objects(
     assert await cluster.replicas["VA"].propose(b"after", writes=[b"k"]) == b"2"
 
 
-async def test_a_survivor_that_returns_ends_the_cluster_of_wiped_replicas(
+async def test_a_survivor_that_returns_ends_an_older_cluster_of_wiped_replicas(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
-    await cluster.stop()
-    cluster.disks.update(VA=VirtualDisk(), IR=VirtualDisk())
-    await cluster.start("VA", "IR")
-    await linked(cluster)
+    for wiped in ("CA", "VA", "IR"), ("VA", "IR"):
+        await cluster.stop()
+        cluster.disks.update({name: VirtualDisk() for name in wiped})
+        await start_early(cluster, *wiped)
     await cluster.start("CA")
     for name in ("VA", "IR"):
         await cluster.ended(name)

@@ -18,7 +18,7 @@ import epaxos
 from epaxos.membership.plan import UNDECIDED
 from tests.order import draw_order_from
 from tests.support.cluster import Outcomes, at_step, small, until
-from tests.support.members import join, named
+from tests.support.members import join, named, start_early
 from tests.support.supervisor import insist, serving, supervised
 from tests.watchdog import note_progress
 
@@ -156,7 +156,7 @@ def play(config, kind, step=0, first=None, second=None, pause_s=0):
     async def main():
         async with supervised(config) as cluster:
             promotion, injected = kind(cluster), trio.Event()
-            await cluster.start(*kind.early)
+            await (start_early(cluster, *kind.early) if kind is Latecomer else cluster.start(*kind.early))
             await promotion.prepare()
             trio.lowlevel.add_instrument(steps := Steps(cluster.replicas["CA"]))
             with at_step(step, lambda: (promotion.inject(first), injected.set())):

@@ -194,7 +194,7 @@ async def test_a_flexible_quorum_spares_only_what_an_election_spares(
         ({"tls": {"has_expired": True}}, "its certificate or a CA has expired", []),
         ({"tls": {"reload_error": "no key"}}, "it cannot load its new certificates", []),
         ({"read_replica": True}, "the file declares it a read replica, but it votes", []),
-        ({"cluster_id": "other"}, "its cluster id is other, and that of CA is test", ["CA", "VA"]),
+        ({"cluster_id": "other"}, "its cluster id is other, and that of CA is ", ["CA", "VA"]),
         ({"disk": {"shortage": 2}}, "it takes no writes: its disk is full", ["CA", "VA"]),
         ({"memory": {"shortage": 2}}, "it takes no writes: its memory is full", ["CA", "VA"]),
         ({"not_ready_reason": "it is fetching a snapshot"}, "it is fetching a snapshot", ["CA", "VA"]),

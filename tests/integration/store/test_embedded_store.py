@@ -64,7 +64,8 @@ async def test_clients_are_served_from_the_fetched_state(autojump_clock, cluster
 
     async with open_cluster(config, Kv) as cluster, trio.open_nursery() as others:
         set_world(cluster)
-        await cluster.start("CA", "VA")
+        await cluster.start()
+        await cluster.stop("IR")
         writer = await Site(others, cluster.replicas["CA"]).connect()
         with trio.fail_after(600):
             async with epaxos.open_replica(machine=new_machine, **place(cluster, "IR")) as ir:

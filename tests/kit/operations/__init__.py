@@ -12,7 +12,8 @@ A seed draws a cluster, its features and a few steps. Everything runs in one thr
 | `faults`, `accidents`, `divergence`, `findings` | the faults and mistakes, with their remedies |
 | `neighbours` | clients and links that misbehave at one site |
 | `embedded/` | the second load: programs around `open_replica`, with an operator and users of their own |
-| `bootstraps/` | the third load: late sites and unmounted volumes, which may bootstrap a second cluster |
+| `bootstraps/` | the loads `first_starts` and `bootstraps`: new clusters, late sites and empty directories |
+| `older` | the bootstrap of an older release, which a majority may do |
 | `store/` | the fourth load: clients of the store, under faults that overlap |
 | `first_write` | the check of the first write after each start of an embedded replica |
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |

@@ -1,0 +1,26 @@
+"""Lets new directories begin a cluster as an older release did. Such clusters still run, some with a late site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from epaxos.peers.bootstrap import Bootstrap
+from epaxos.peers.hello import Hello
+
+
+def _older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
+    bootstrap = Bootstrap(me, names, *more)
+    if names and not bootstrap.cluster_id:
+        bootstrap.cluster_id = me.cluster
+        bootstrap.is_waiting = False
+    return bootstrap
+
+
+@contextmanager
+def older_bootstrap() -> Iterator[None]:
+    """A replica that starts in this block on an empty directory links at once, and has the cluster's name as its id."""
+    with patch("epaxos.peers.rollback_check.Bootstrap", _older):
+        yield
