@@ -31,6 +31,6 @@ class Commands(epaxos.StateMachine):
 
 if __name__ == "__main__":
     machine = [Commands] if sys.argv[4:] else []
-    with epaxos.open_replica(*sys.argv[1:3], *machine, data=sys.argv[3]) as replica:
+    with epaxos.open_replica(*sys.argv[1:3], *machine, data=sys.argv[3], admin=True) as replica:
         for line in sys.stdin:
             print(repr(eval(line, {"replica": replica, "itertools": itertools, "pickle": pickle})), flush=True)

@@ -64,7 +64,7 @@ async def write(folder: Path) -> None:
         calls = epaxos.follow(mall)
         await mall.visits.add()
         await _make(mall, "logged")
-        cursor = (await anext(calls)).cursor
+        cursor = (await anext(calls)).position
         note = {"state": await mall.everything(), "cursor": cursor, "outcomes": await outcomes(mall, cursor)}
         (folder / NOTE).write_text(json.dumps(note), encoding="utf-8")
         await epaxos.replica_of(mall).backup(folder / program.BACKUP)
@@ -82,6 +82,6 @@ async def _make(mall: Any, name: str) -> None:
 
 
 async def outcomes(mall: Any, cursor: str) -> list[str]:
-    """Return the calls after a cursor, with their logged outcomes."""
+    """Return the calls after a position or an older cursor, with their logged outcomes."""
     calls = epaxos.follow(mall, after=cursor)
     return [repr((*call, call.result, call.error)) for call in [await anext(calls) for _ in range(CALLS)]]

@@ -71,12 +71,15 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
         replica(f"[replica.append(b'%d' % n + bytes(9000), key=b'k') for n in range({count}, {count + 10})]")
         count += 10
 
-    def read(replica, first, arguments, field="cursor"):
+    def read(replica, first, arguments="''", field="position"):
         """Check that the entries from number `first` on come, and return a field of each."""
         entries = f"itertools.islice(replica.log({arguments}), {count - first})"
         found = literal_eval(replica(f"[(int(e.payload.strip(bytes(1))), e.{field}) for e in {entries}]"))
         assert [number for number, _ in found] == list(range(first, count))
         return [value for _, value in found]
+
+    def converted(numbers):
+        return f"replica.position_of({numbers}, cluster_id={cluster_id})"
 
     def start(name, source):
         replicas[name] = Replica(stack, tmp_path, name, source, "log_replica")
@@ -88,8 +91,11 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
         for replica in replicas.values():
             replica.until(f"replica.cluster_version == {LAST.schema}")
             append(replica)
-        saved = {name: f"{read(each, 0, '')[9]}, of={each('replica.log_id')}" for name, each in replicas.items()}
-        checkpoints = read(replicas["CA"], 0, "", "checkpoint")
+        cluster_id = replicas["CA"]("replica.status()['cluster_id']")
+        saved = {name: repr(read(each, 0)[9]) for name, each in replicas.items()}
+        cursors = {name: read(each, 0, field="cursor")[9] for name, each in replicas.items()}
+        offsets = read(replicas["CA"], 0, "key=b'k'", "offset")
+        checkpoints = read(replicas["CA"], 0, field="checkpoint")
         assert checkpoints[-1] > 0
         for name in NAMES:
             replicas[name].stop()
@@ -97,11 +103,12 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
             append(replicas[name])
             for each, replica in replicas.items():
                 read(replica, 10, saved[each])
-                read(replica, checkpoints.index(checkpoints[-1]), f"checkpoint={checkpoints[-1]}")
+            read(replicas[name], 10, converted(cursors[name]))
+            read(replicas[name], checkpoints.index(checkpoints[-1]), converted(f"checkpoint={checkpoints[-1]}"))
             for key in (b"k", None):  # IR is the last to run the released code
                 append(replicas["IR"])
                 assert replicas[name](f"len(list(replica.log(key={key}, follow=False)))") == str(count)
-        offsets = read(replicas["CA"], 0, "key=b'k'", "offset")
+        positions = read(replicas["CA"], 0, "key=b'k'")
         replicas["CA"].until("replica.finish_upgrade() == ''")
         for replica in replicas.values():
             replica.until(f"replica.cluster_version == {NEWEST_VERSION}")
@@ -110,8 +117,8 @@ def test_the_consumers_of_a_plain_log_go_on_and_its_old_entries_outlive_a_disk(t
         start("IR", ROOT)
         replicas["CA"]("replica.replace_member('IR')")
         for replica in replicas.values():
-            assert read(replica, 0, "key=b'k'", "offset") == offsets
-            read(replica, 21, f"key=b'k', after={offsets[20]}")
+            assert read(replica, 0, "key=b'k'") == positions
+            read(replica, 21, converted(f"{offsets[20]}, key=b'k'") + ", key=b'k'")
 
 
 def test_follow_false_ends_at_a_read_replica_of_a_released_voter(tmp_path, cluster_text):
