@@ -79,7 +79,7 @@ async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
             log.error("the statements have stopped: %s", app.state.gap)
             return
         with db:
-            if entry is not None and not entry.refused:
+            if entry is not None:
                 account, amount = json.loads(entry.payload)
                 db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
             # The position also passes checkpoints. So a copy of this file fits a site that has the newest snapshot.

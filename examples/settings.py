@@ -42,7 +42,7 @@ async def watch(replica: epaxos.Replica, file: trio.Path) -> None:
     entries = replica.log(after=saved)
     while True:
         entry = await entries.poll(timeout_s=10)
-        if entry is not None and not entry.refused:
+        if entry is not None:
             _, key, value = entry.payload.decode().split(" ", 2)
             print(key, "is now", value, flush=True)
         beside = file.with_suffix(".new")

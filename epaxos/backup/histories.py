@@ -1,4 +1,4 @@
-"""The history of a plain log before a checkpoint, pieced together from the survivors of a recovery.
+"""The history before a checkpoint, pieced together from the survivors of a recovery.
 
 All replicas have the same entries between two checkpoints. So each such stretch may come from another survivor, and
 one with a damaged record loses only the stretch that has it.
@@ -20,7 +20,10 @@ from epaxos.ids import PeerId
 
 
 class Histories:
-    """Chooses a survivor for each stretch, from the checkpoint `last` back to the first that none can read."""
+    """Chooses a survivor for each stretch, from the checkpoint `last` back to the first that none can read.
+
+    Of the survivors that have a stretch, the first one gives it.
+    """
 
     def __init__(self, survivors: Sequence[Survivor], last: int, progress: Progress) -> None:
         held: list[tuple[str, History, list[int]]] = []

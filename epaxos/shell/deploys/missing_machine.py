@@ -1,9 +1,9 @@
 """Handles an `open_replica` without a state machine, where the data directory or a voter has one.
 
 The cause is a forgotten argument, or a program that only follows the log. Such a replica runs a plain log: it votes,
-takes commands and gives entries to consumers. But it writes no snapshot, since an empty snapshot would replace both the
-machine's state and the log that built it. It answers no `read` either. So the next start with the machine finds the
-whole state, and all commands that were logged meanwhile.
+and gives entries to consumers. But it writes no snapshot, since an empty snapshot would replace both the
+machine's state and the log that built it. It takes no command or `read` either. So the next start with the machine
+finds the whole state, and all commands that were logged meanwhile.
 
 A machine with a `machine_name` needs none of this: its directories and its peers refuse a plain log. This module is for
 the only two kinds that accept each other: a plain log, and a machine without a name.
@@ -26,7 +26,7 @@ from epaxos.storage.identity import MACHINE_PLAIN_LOG, MACHINE_UNNAMED
 from epaxos.storage.interface import LiveStore, Mounted
 
 _NO_MACHINE: Final = ("", MACHINE_PLAIN_LOG)
-_EFFECT: Final = "It answers no read, gives empty results, and cannot compact its log. Start it with the machine"
+_EFFECT: Final = "It rejects commands and reads, and cannot compact its log. Start it with the machine"
 _PLAIN: Final = (
     "the directory is that of a plain log, and the replica runs a state machine. Give the machine a directory of its "
     "own. If it was the machine's until a start without one"

@@ -105,13 +105,18 @@ class VirtualCluster(Generic[M]):
         found = [json.loads(line) for line in self._logs[name].getvalue().splitlines()]
         return [each for each in found if event in ("", each["event"])]
 
+    def _machine_for(self, name: str) -> M | Callable[[], M]:
+        """Return a new machine. It is no factory, so the replica stops after a fetch, and a test sees each one."""
+        self.machines[name] = self._make()
+        return self.machines[name]
+
     async def _run(
         self, name: str, options: dict[str, Any], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         if name in self._stops:
             raise ValueError(f"{name} runs already")
         log = Log(name, self.config.names, out=self._logs[name], form="json")
-        machine = self.machines[name] = self._make()
+        machine = self._machine_for(name)
         finish, scope, ended = self._stops[name] = trio.Event(), trio.CancelScope(), trio.Event()
         try:
             with scope:

@@ -52,7 +52,7 @@ async def test_a_directory_without_room_or_in_use_is_refused(configure: Callable
         await replica.backup("backup")
         with pytest.raises(epaxos.StorageError, match="overwrites nothing"):
             epaxos.restore("backup", config, "CA", data="old/CA")
-    refused(replace(config, limits=replace(config.limits, map_bytes=16 << 20)), "needs twice the size")
+    refused(replace(config, limits=replace(config.limits, map_bytes=16 << 20)), "needs 20 MB")
     with restore._locked(Path("new")):
         refused(config, "another restore")
 

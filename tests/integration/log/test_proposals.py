@@ -17,7 +17,7 @@ from epaxos.protocols.interface import Propose
 from epaxos.replica import Replica
 from epaxos.shell.calls.coalescer import Coalescer
 from epaxos.testing.virtual.cluster import VirtualCluster
-from tests.support.cluster import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, quiet
+from tests.support.cluster import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, outcomes_of_many, quiet
 
 pytestmark = pytest.mark.trio
 
@@ -193,7 +193,7 @@ async def test_many_proposals_keep_their_order_across_batches_and_fail_one_by_on
     replica = cluster.replicas["CA"]
     commands = [(b"%d" % number + bytes(400_000 * (number < 4)), [b"k"]) for number in range(40)]
     commands[5:5] = [(bytes(replica.config.limits.batch_bytes), [b"k"]), (b"long key", [bytes(1 << 16)])]
-    outcomes = await replica.propose_many(iter(commands))
+    outcomes = await outcomes_of_many(replica, iter(commands))
     assert [each.reason for each in outcomes[5:7] if isinstance(each, epaxos.Rejected)] == ["too_large"] * 2
     assert outcomes[:5] + outcomes[7:] == [b"%d" % number for number in range(1, 41)]
     assert await replica.propose_many([]) == []

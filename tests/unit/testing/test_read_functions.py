@@ -88,8 +88,7 @@ WRONG = [
     (lambda name, shop: map(len, map(shop.lists.__getitem__, [name])), "changed the state"),
     (empties_a_long_list, r"empties_a_long_list \(reads \[b'\w+'\]\) changed the state"),
     (lambda name, shop: setattr(shop, "greeting", b"bye"), "with reads between the commands, b'bye'"),
-    (lambda name, shop: shop.lists.get(name), "a live list"),
-    (lambda name, shop: shop.last.get(name), "a live list"),
+    (lambda name, shop: Receipt(shop.last.get(name)), "a live list"),
     (lambda name, shop: {"receipt": Receipt(shop.lists.get(name))}, "a live list"),
     (lambda name, shop: shop.carts[name], r"a live part .* Cart\(count=\d+\)"),
     (lambda name, shop: map(int, shop.lists.get(name, ())), "a live part"),
@@ -102,6 +101,7 @@ WRONG = [
     (lambda name, shop: shop.last["ann"][0] and name, "a key that it does not name"),
 ]
 RIGHT = [
+    lambda name, shop: shop.lists.get(name),
     items,
     rounds,
     lambda name, shop: shop.last[name][0],
@@ -131,7 +131,7 @@ def test_check_machine_passes_copies_constants_exceptions_and_chance():
 def test_check_machine_lets_a_function_without_keys_read_all_but_not_return_it():
     check(lambda name, shop: deepcopy(shop.lists), has_key=False, count=20)
     with pytest.raises(MachineFault, match=r"\(names no key\) returned a live list"):
-        check(lambda name, shop: dict(shop.lists), has_key=False, count=20)
+        check(lambda name, shop: Receipt(dict(shop.lists)), has_key=False, count=20)
 
 
 def test_check_machine_ends_at_an_endless_or_circular_value():

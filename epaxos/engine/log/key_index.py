@@ -1,0 +1,110 @@
+"""The index by key: for the batches that a reader of some key has read, the hashes of all their keys.
+
+It is in memory, and readers build it from the pages that they read anyway, so a write pays nothing. It takes 4 bytes
+for each key of a retained entry, and 12 for each batch. A hit may be false, which costs one read.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from epaxos.command import HEADER
+from epaxos.engine.apply.applied_log import LoggedBatch
+from epaxos.packing import short_hash, short_hashes
+
+NEAR_BATCHES: Final = 16
+"""Batches of a key that are this near to each other are read in one step, with those between them."""
+STRETCH_BYTES: Final = 1 << 20
+"""A stretch ends once it has this many bytes of hashes. One step searches one stretch, and commands wait meanwhile."""
+_SPAN_MAX: Final = 1 << 63
+"""A stretch also ends before its cursors are too far apart for its array."""
+
+
+class Hits(NamedTuple):
+    """Where a key may be next."""
+
+    first: int
+    """No batch up to this cursor has the key."""
+    last: int | None
+    """The cursor before the last batch to read from there. None if the search has to go on at `first`."""
+
+
+class _Stretch:
+    """The hashes of all batches between two cursors."""
+
+    def __init__(self, start: int) -> None:
+        self.start = start
+        self.end = start
+        self._hashes = bytearray()
+        self._places = array("I")
+        """For each batch, the place of its first hash."""
+        self._cursors = array("Q")
+        """For each batch, the cursor before it, less `start`."""
+
+    def has_room(self, end: int) -> bool:
+        return len(self._hashes) < STRETCH_BYTES and end - self.start < _SPAN_MAX
+
+    def add(self, batches: Sequence[LoggedBatch], end: int) -> None:
+        for logged in batches:
+            if self.end <= logged.cursor < end:
+                self._places.append(len(self._hashes))
+                self._cursors.append(logged.cursor - self.start)
+                self._hashes += short_hashes(logged.batch.data, HEADER.size)
+        self.end = end
+
+    def find(self, wanted: bytes, after: int) -> Hits:
+        place = self._hashes.find(wanted, self._place_of(bisect_left(self._cursors, after - self.start)))
+        if place < 0:
+            return Hits(self.end, None)
+        first = self._batch_at(place)
+        last = self._batch_at(self._hashes.rfind(wanted, place, self._place_of(first + NEAR_BATCHES) + len(wanted) - 1))
+        return Hits(self.start + self._cursors[first], self.start + self._cursors[last])
+
+    def _place_of(self, batch: int) -> int:
+        return self._places[batch] if batch < len(self._places) else len(self._hashes)
+
+    def _batch_at(self, place: int) -> int:
+        return bisect_right(self._places, place) - 1
+
+
+class KeyIndex:
+    """The stretches of the durable history that are indexed, oldest first. They do not overlap.
+
+    All cursors that it is given must lie between two batches.
+    """
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self._stretches: list[_Stretch] = []
+
+    def find(self, key: bytes, after: int) -> Hits | None:
+        """Search for a key after a cursor. Return None if the batches there are not indexed.
+
+        The empty key is not indexed: it stands for the commands without a key too, which have another hash.
+        """
+        at = bisect_right(self._stretches, after, key=attrgetter("start"))
+        if not key or not at or after >= self._stretches[at - 1].end:
+            return None
+        return self._stretches[at - 1].find(short_hash(self._secret, key), after)
+
+    def add(self, after: int, batches: Sequence[LoggedBatch], end: int) -> None:
+        """Index the batches between two cursors, as far as they are new and come before the next stretch."""
+        stretches = self._stretches
+        at = bisect_right(stretches, after, key=attrgetter("start"))
+        if at < len(stretches):
+            end = min(end, stretches[at].start)
+        known = stretches[at - 1].end if at else -1
+        if end <= max(after, known):
+            return
+        if known < after or not stretches[at - 1].has_room(end):
+            stretches.insert(at, _Stretch(max(after, known)))
+            at += 1
+        stretches[at - 1].add(batches, end)
+
+    def forget(self, cursor: int) -> None:
+        """Drop the stretches that end by a cursor."""
+        del self._stretches[: bisect_right(self._stretches, cursor, key=attrgetter("end"))]

@@ -1,0 +1,172 @@
+"""`cluster`: whole replicas in one process, without sockets or files, for the tests of a program around them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any, Generic, TypeVar, cast
+
+import trio
+
+from epaxos.config import Config
+from epaxos.config.limits import LimitsConfig
+from epaxos.embedding.context import Opening
+from epaxos.embedding.foreign import SyncReplica, asyncio_replica
+from epaxos.errors import ConfigError, Rejected
+from epaxos.machines.interface import PlainLog, StateMachine
+from epaxos.replica import Replica
+from epaxos.runtime.bridge import Bridge
+from epaxos.runtime.nursery import bare_nursery
+from epaxos.testing.virtual.cluster import VirtualCluster
+from epaxos.testing.virtual.disk import VirtualDisk
+
+H = TypeVar("H")
+R = TypeVar("R")
+
+WITHIN_S = 120.0
+"""The longest wait for a replica to begin, and for a new cluster to serve."""
+
+
+def cluster(
+    machine: Callable[[], StateMachine] = PlainLog,
+    *,
+    sites: Iterable[str] = ("CA", "VA", "IR"),
+    protocol: str = "epaxos",
+    limits: Mapping[str, Any] | None = None,
+    round_trip_ms: float = 0,
+    seed: int = 0,
+) -> Opening[Cluster[SyncReplica, None], Cluster[Replica, Awaitable[None]]]:
+    """Run a replica at each site for a block: `async with` under asyncio or trio, or `with` for blocking methods.
+
+    `machine` is a factory of new machines, such as their class. Without it the cluster is a plain log. `limits` has the
+    keys of `[limits]`, and `seed` determines what the replicas draw. Under trio's `MockClock`, no test waits for time.
+
+    The block begins when all sites serve. If a replica fails, the block raises its error.
+    """
+    if not callable(machine):
+        raise TypeError(f"each replica needs a machine of its own: pass a factory, such as the class, not {machine!r}")
+    config = _config(sites, protocol, limits or {})
+
+    @asynccontextmanager
+    async def opening() -> AsyncIterator[_Sites]:
+        async with bare_nursery() as nursery:
+            running = _Sites(config, machine, nursery, seed)
+            running.network.delay(us=round(500 * round_trip_ms))
+            await running.found()
+            yield running
+            nursery.cancel_scope.cancel()
+
+    def across(bridge: Bridge[_Sites], handle: Callable[[Replica, Bridge[Any]], H], run: Callable[..., R]) -> Any:
+        return Cluster(bridge.opened.result(), lambda replica: handle(replica, bridge), run)
+
+    return Opening(
+        opening,
+        for_trio=lambda running: Cluster(running, lambda replica: replica, lambda method, *args: method(*args)),
+        for_asyncio=lambda bridge: across(bridge, asyncio_replica, bridge.wait),
+        for_threads=lambda bridge: across(bridge, SyncReplica, bridge.block),
+    )
+
+
+def _config(sites: Iterable[str], protocol: str, limits: Mapping[str, Any]) -> Config:
+    if isinstance(sites, str):
+        raise TypeError(f"sites is a list of names, such as {sites.split()}")
+    text = f'cluster = "test"\nprotocol = "{protocol}"\n'
+    for at, name in enumerate(sites):
+        text += f'[[replica]]\nname = "{name}"\npeer = "127.0.0.1:{7400 + at}"\nclient = "127.0.0.1:{6400 + at}"\n'
+    return replace(Config.parse(text), limits=LimitsConfig(**limits))
+
+
+class Cluster(Generic[H, R]):
+    """The handle of `cluster`. Under asyncio and trio its methods are awaited. A wrong name raises ConfigError."""
+
+    def __init__(self, sites: _Sites, handle: Callable[[Replica], H], run: Callable[..., R]) -> None:
+        self._sites = sites
+        self._handle = handle
+        self._run = run
+
+    @property
+    def replicas(self) -> dict[str, H]:
+        """The handle of each site that runs, as `open_replica` gives it. After a start, take the new one."""
+        running = self._sites.replicas.copy()
+        return {name: self._handle(running[name]) for name in self._sites.config.names if name in running}
+
+    def stop(self, *names: str) -> R:
+        """Stop these sites, or all. They keep their disks."""
+        return self._run(self._sites.stop, *self._checked(names))
+
+    def start(self, *names: str) -> R:
+        """Start these sites with new machines, or all that are stopped."""
+        return self._run(self._sites.resume, *self._checked(names))
+
+    def isolate(self, name: str) -> R:
+        """Cut the links between a site and all others."""
+        return self._run(self._sites.isolate, *self._checked([name]))
+
+    def heal(self) -> R:
+        """Restore all links."""
+        return self._run(self._sites.heal)
+
+    def replace_disk(self, name: str) -> R:
+        """Start a site on an empty disk, and make it a voter again. Raises Rejected unless the others are a quorum."""
+        return self._run(self._sites.replace_disk, *self._checked([name]))
+
+    def _checked(self, names: Iterable[str]) -> Iterable[str]:
+        known = self._sites.config.names
+        for name in names:
+            if name not in known:
+                raise ConfigError(f"the cluster has no site {name!r}, only {' '.join(known)}")
+        return names
+
+
+class _Sites(VirtualCluster[StateMachine]):
+    """The side of `Cluster` that runs under trio."""
+
+    def _machine_for(self, name: str) -> Callable[[], StateMachine]:
+        return self._make
+
+    async def _run(
+        self, name: str, options: dict[str, Any], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        await super()._run(name, options, task_status)
+        if name in self.failures:
+            raise self.failures.pop(name)
+
+    async def found(self) -> None:
+        """Start all sites, and return when each has served a command."""
+        await self.resume()
+        for replica in [*self.replicas.values()]:
+            await replica._retries.read(replica.barrier, WITHIN_S)
+
+    async def resume(self, *names: str) -> None:
+        """As `Cluster.start`."""
+        if running := [name for name in names if name in self.replicas]:
+            raise ConfigError(f"{running[0]} runs already")
+        for name in names or [name for name in self.config.names if name not in self.replicas]:
+            await self._begin(name)
+
+    async def _begin(self, name: str, **options: Any) -> None:
+        with trio.move_on_after(WITHIN_S):
+            return cast(None, await self._nursery.start(self._run, name, options))
+        raise Rejected("deadline", f"{name} has not begun within {WITHIN_S:g} s")
+
+    async def isolate(self, name: str) -> None:
+        """As `Cluster.isolate`."""
+        for other in self.config.names:
+            if other != name:
+                self.network.cut(name, other)
+
+    async def heal(self) -> None:
+        """As `Cluster.heal`."""
+        self.network.heal()
+
+    async def replace_disk(self, name: str) -> None:
+        """As `Cluster.replace_disk`."""
+        others = [each for other, each in self.replicas.items() if other != name]
+        if not others:
+            raise Rejected("no_quorum", f"no other site runs, from which {name} could get its data")
+        await self.stop(name)
+        self.disks[name] = VirtualDisk()
+        async with bare_nursery() as nursery:
+            nursery.start_soon(lambda: self._begin(name, join=True))
+            await min(others, key=lambda each: each.dispatcher.is_cut_off).replace_member(name)

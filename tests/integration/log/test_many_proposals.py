@@ -1,0 +1,104 @@
+"""`propose_many` sends a long list in parts, retries in order, and raises unless every command has a result."""
+
+import pickle
+import random
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.testing import cluster as open_test_cluster
+from tests.support.cluster import History
+
+pytestmark = pytest.mark.trio
+
+
+def rows(count):
+    return [(b"%d" % number, [b"k"]) for number in range(1, count + 1)]
+
+
+async def applied(replica):
+    return await replica.read(lambda machine: machine.commands, retry_s=60)
+
+
+@pytest.mark.parametrize("retry_s", [None, 30])
+@pytest.mark.parametrize("size_bytes", [0, 100_000])
+async def test_propose_many_applies_a_list_beyond_the_pending_limits(autojump_clock, retry_s, size_bytes):
+    limits = {"pending_bytes": 4 << 20} if size_bytes else {"pending_commands": 16}
+    async with open_test_cluster(History, limits=limits) as cluster:
+        commands = [(command + bytes(size_bytes), keys) for command, keys in rows(70)]
+        assert await cluster.replicas["CA"].propose_many(commands, retry_s=retry_s) == [row for row, _ in rows(70)]
+
+
+@pytest.mark.parametrize("retry_s", [None, 5])
+async def test_propose_many_raises_without_a_majority_and_sends_no_later_part(autojump_clock, retry_s):
+    async with open_test_cluster(History, limits={"pending_commands": 16}) as cluster:
+        await cluster.stop("VA", "IR")
+        await trio.sleep(10)
+        with pytest.raises(epaxos.Incomplete, match="20 of 20 commands") as raised:
+            await cluster.replicas["CA"].propose_many(rows(20), retry_s=retry_s)
+        results = pickle.loads(pickle.dumps(raised.value)).results
+        assert all(isinstance(each, epaxos.Rejected) for each in results) and "not sent" in str(results[4])
+        await cluster.start()
+        assert await applied(cluster.replicas["CA"]) == []
+
+
+@pytest.mark.parametrize("retry_s", [None, 30])
+async def test_propose_many_goes_on_after_a_refused_or_an_oversized_command(autojump_clock, retry_s):
+    class Picky(History):
+        def apply(self, command):
+            if command == b"no":
+                raise epaxos.Refused("no")
+            return super().apply(command)
+
+    async with open_test_cluster(Picky) as cluster:
+        ca = cluster.replicas["CA"]
+        commands = [b"a", b"no", bytes(ca.config.limits.batch_bytes), b"b"]
+        with pytest.raises(epaxos.Incomplete) as raised:
+            await ca.propose_many([(each, [b"k"]) for each in commands], retry_s=retry_s)
+        first, refused, oversized, last = raised.value.results
+        assert (first, type(refused), oversized.reason, last) == (b"1", epaxos.Refused, "too_large", b"2")
+        assert await ca.propose_many(rows(1), retry_s=retry_s) == [b"3"]
+
+
+async def test_propose_many_opens_another_session_once_its_own_has_expired(autojump_clock):
+    async with open_test_cluster(History, limits={"session_idle_ms": 2_000}) as cluster:
+        for result in (b"1", b"2"):
+            assert await cluster.replicas["CA"].propose_many(rows(1), retry_s=30) == [result]
+            await trio.sleep(20)
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_propose_many_retries_each_command_once_and_in_order(autojump_clock, seed):
+    """An impatient call may fail. Its outcomes must be true, and it must not spoil the next call."""
+    rng = random.Random(seed)
+    limits = {"pending_commands": 32, "batch_commands": 3, "request_timeout_ms": 300}
+    protocol = ("epaxos", "raft")[seed % 2]
+
+    async def disturb():
+        while True:
+            await trio.sleep(rng.uniform(0, 0.4))
+            await cluster.isolate("CA")
+            await trio.sleep(rng.uniform(0.2, 1.5))
+            await cluster.heal()
+            await trio.sleep(rng.uniform(0, 3))
+
+    async with open_test_cluster(History, protocol=protocol, limits=limits, round_trip_ms=80, seed=seed) as cluster:
+        ca = cluster.replicas["CA"]
+        hasty = [(b"hasty " + command, keys) for command, keys in rows(40)]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(disturb)
+            try:
+                outcomes = await ca.propose_many(hasty, retry_s=0.7)
+            except epaxos.Incomplete as error:
+                outcomes = error.results
+            results = await ca.propose_many(rows(100), retry_s=300)
+            nursery.cancel_scope.cancel()
+        await cluster.heal()
+        found = await applied(ca)
+        assert [found[int(each) - 1] for each in results] == [row for row, _ in rows(100)]
+        assert [each for each in found if each.isdigit()] == [row for row, _ in rows(100)]
+        done = [each for each in found if not each.isdigit()]
+        assert done == [command for command, _ in hasty[: len(done)]]
+        assert not any(isinstance(each, epaxos.Rejected) for each in outcomes[: len(done)])
+        assert not any(isinstance(each, bytes) for each in outcomes[len(done) :])

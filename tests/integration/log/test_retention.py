@@ -1,0 +1,216 @@
+"""A replica retains its entries with their results, and hands them on to new disks, backups and recoveries."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.backup.file import open_backup, verify
+from epaxos.config import Config
+from epaxos.engine.apply import applied_log
+from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.submission import Damaged
+from epaxos.machines.interface import PlainLog
+from epaxos.testing import cluster as open_test_cluster
+from epaxos.testing.virtual.disk import VirtualDisk
+from tests.support.cluster import KIB, running, small, until
+from tests.support.plain_log import append
+
+pytestmark = pytest.mark.trio
+
+LIMITS = {"checkpoint_bytes": 64 * KIB, "away_bytes": 0}
+
+
+class Counter(epaxos.VersionedMachine):
+    """Numbers its commands, and refuses those that begin with `no`."""
+
+    machine_version = 2
+
+    def __init__(self):
+        self.count = 0
+
+    def apply(self, command):
+        if command.startswith(b"no"):
+            raise epaxos.Refused("no")
+        self.count += command != b"?"
+        return b"%d" % self.count
+
+    def save(self):
+        return [b"%d" % self.count]
+
+    def load(self, chunks):
+        self.count = int(b"".join(chunks))
+
+
+async def count(replica, times):
+    for _ in range(times):
+        await replica.propose(bytes(8 * KIB), writes=[b"k"], retry_s=30)
+        with pytest.raises(epaxos.Refused):
+            await replica.propose(b"no", writes=[b"k"], retry_s=30)
+
+
+async def outcomes(replica, key=None, after=""):
+    entries = replica.log(after, key=key, follow=False, refused=True)
+    return [(each.result, each.refused, each.machine_version) async for each in entries]
+
+
+def counted(last, first=1):
+    return [each for number in range(first, last + 1) for each in ((b"%d" % number, False, 2), (None, True, 2))]
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+async def test_entries_and_results_outlast_a_new_disk_at_every_site(autojump_clock, protocol):
+    async with open_test_cluster(Counter, protocol=protocol, limits=LIMITS | {"log_bytes": 400 * KIB}) as cluster:
+        await count(cluster.replicas["CA"], 20)
+        for done, site in enumerate(("CA", "VA", "IR")):
+            await cluster.replace_disk(site)
+            await count(cluster.replicas[site], 5)
+            assert await outcomes(cluster.replicas[site], b"k") == counted(25 + 5 * done)
+        assert await outcomes(cluster.replicas["CA"]) == counted(35)
+
+
+async def test_a_voter_that_fetches_gets_the_last_log_bytes(autojump_clock):
+    async with open_test_cluster(Counter, limits=LIMITS | {"log_bytes": 100 * KIB}) as cluster:
+        await cluster.stop("IR")
+        await count(cluster.replicas["CA"], 60)
+        await trio.sleep(5)
+        await cluster.start()
+        ir = cluster.replicas["IR"]
+        await until(lambda: ir.incarnation > 2)
+        with pytest.raises(epaxos.LogTruncated) as raised:
+            await outcomes(ir, b"k")
+        found = await outcomes(ir, b"k", raised.value.first)
+        assert len(found) >= 2 * 12 and found == counted(60)[-len(found) :]
+
+
+async def test_refused_commands_come_only_on_request_and_reads_log_no_result(autojump_clock):
+    async with open_test_cluster(Counter) as cluster:
+        ca = cluster.replicas["CA"]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(count, ca, 2)
+            for _ in range(3):
+                nursery.start_soon(ca.read, b"?")
+        for replica in cluster.replicas.values():
+            for key in (None, b"k"):
+                assert [each.result async for each in replica.log(key=key, follow=False)] == [b"1", b"2"]
+                assert await outcomes(replica, key) == counted(2)
+
+
+async def test_results_of_a_batch_that_are_too_large_leave_the_small_ones(autojump_clock, monkeypatch):
+    class Echo(epaxos.StateMachine):
+        def apply(self, command):
+            return command
+
+    monkeypatch.setattr(applied_log, "REPLY_BYTES_MAX", 100)
+    async with open_test_cluster(Echo, sites=["CA"]) as cluster:
+        ca = cluster.replicas["CA"]
+        await ca.propose_many([(b"small", [b"k"]), (bytes(200), [b"k"]), (b"", [b"k"])])
+        assert [each.result async for each in ca.log(follow=False)] == [b"small", None, b""]
+
+
+@pytest.mark.parametrize(
+    ("machine", "log_bytes", "retained"),
+    [(PlainLog, None, 1 << 46), (Counter, None, 1 << 26), (Counter, "all", 1 << 46)],
+)
+async def test_unset_log_bytes_is_everything_only_for_a_plain_log(autojump_clock, machine, log_bytes, retained):
+    async with open_test_cluster(machine, sites=["CA"], limits={"log_bytes": log_bytes}) as cluster:
+        assert cluster.replicas["CA"].dispatcher.driver.engine.limits.log_bytes == retained
+
+
+async def test_log_bytes_takes_the_word_all_and_no_other(cluster_text):
+    assert Config.parse(cluster_text(1) + '[limits]\nlog_bytes = "all"\n').limits.log_bytes == "all"
+    with pytest.raises(epaxos.ConfigError, match='or "all"'):
+        Config.parse(cluster_text(1) + '[limits]\nlog_bytes = "everything"\n')
+
+
+async def test_a_full_disk_refuses_appends_and_names_the_way_out(autojump_clock, cluster_text):
+    async with running(Config.parse(cluster_text(1)), PlainLog) as cluster:
+        cluster.disks["CA"].free_bytes = 50_000_000
+        await trio.sleep(5)
+        with pytest.raises(epaxos.Rejected, match=r"no_room.*limits\.log_bytes"):
+            await cluster.replicas["CA"].append(b"x")
+
+
+async def test_a_learner_that_lacks_retained_entries_is_not_promoted(autojump_clock, cluster_text, monkeypatch):
+    async with running(small(cluster_text(3), log_bytes=1 << 20), PlainLog) as cluster:
+        await append(cluster.replicas["CA"], range(200))
+        await cluster.stop("IR")
+        cluster.disks["IR"] = VirtualDisk()
+        monkeypatch.setattr("epaxos.engine.space.Space.spare_bytes", 300 * KIB)
+        cluster.launch("IR", join=True)
+        with pytest.raises(epaxos.Rejected, match="IR lacks entries"):
+            await cluster.replicas["CA"].replace_member("IR")
+
+
+@pytest.mark.parametrize("log_bytes", [None, "all"])
+async def test_a_repair_deletes_no_entry_of_a_machine_that_retains_all(autojump_clock, log_bytes):
+    async with open_test_cluster(Counter, limits=LIMITS | {"log_bytes": log_bytes}) as cluster:
+        await count(cluster.replicas["CA"], 20)
+        driver = cluster.replicas["CA"].dispatcher.driver
+        driver.post(Damaged(applied_log.scc_key(applied_log.APPLIED, 5)))
+        await trio.sleep(30)
+        assert driver.engine.repair.is_damaged == (log_bytes == "all")
+        assert bool(driver.engine.applied.history.first_checkpoint) == (log_bytes != "all")
+
+
+async def test_a_repair_drops_a_damaged_part_of_a_fetched_history(autojump_clock):
+    async with open_test_cluster(Counter, limits=LIMITS | {"log_bytes": 200 * KIB}) as cluster:
+        await count(cluster.replicas["CA"], 60)
+        await trio.sleep(5)
+        await cluster.replace_disk("IR")
+        driver = cluster.replicas["IR"].dispatcher.driver
+        history = driver.engine.applied.history
+        first = history.first_checkpoint
+        number, parts = driver.engine.checkpoints.snapshots.oldest.keys
+        driver.post(Damaged(part_key(number, parts[0])))
+        await until(lambda: driver.engine.repair.repaired)
+        assert first < history.first_checkpoint < number
+
+
+async def alone(config, data, work):
+    async with epaxos.open_replica(config, "CA", Counter, data=data) as replica:
+        with trio.fail_after(120):
+            return await work(replica)
+
+
+@pytest.mark.parametrize("way", ["backup", "recover"])
+async def test_a_restored_machine_has_the_entries_before_its_snapshot(make_config, tmp_path, way):
+    config = make_config(1)
+    file = tmp_path / "backup"
+
+    async def before(replica):
+        for _ in range(2):
+            await count(replica, 3)
+            await replica.snapshot(fresh=True)
+        await count(replica, 1)
+        if way == "backup":
+            await replica.backup(file)
+
+    async def after(replica):
+        await count(replica, 1)
+        await replica.snapshot(fresh=True)
+        await replica.backup(tmp_path / "second")
+        return await outcomes(replica), await outcomes(replica, b"k")
+
+    await alone(config, tmp_path / "old", before)
+    if way == "recover":
+        epaxos.recover(tmp_path / "old", file)
+    assert verify(file)["retained_from"] == 0
+    for last, (backup, data) in enumerate([(file, "new"), (tmp_path / "second", "newer")], 8):
+        restored = epaxos.restore(backup, config, "CA", data=tmp_path / data)
+        found = await alone(replace(config, cluster_id=restored["cluster_id"]), tmp_path / data, after)
+        assert found == (counted(last), counted(last))
+
+
+async def test_without_retention_a_backup_has_no_entry_before_its_snapshot(autojump_clock, cluster_text, tmp_path):
+    async with running(small(cluster_text(1), log_bytes=0), Counter) as cluster:
+        ca = cluster.replicas["CA"]
+        await ca.propose(b"private", writes=[b"k"])
+        await ca.snapshot(fresh=True)
+        autojump_clock.autojump_threshold = 1  # a thread writes the file
+        autojump_clock.rate = 1
+        await ca.backup(tmp_path / "backup")
+    assert b"private" not in (tmp_path / "backup").read_bytes()
+    with open_backup(tmp_path / "backup") as backup:
+        assert backup.manifest.retained_from is None
