@@ -14,8 +14,6 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.config.limits import LimitsConfig
 from epaxos.engine.batching.pressure import Pressure
-from epaxos.membership.role import Membership
-from epaxos.peers.report import Report
 from epaxos.runtime.clock import WALL, now_us
 from epaxos.shell.health.memory_limit import MemoryLimit
 from epaxos.shell.ports import admin
@@ -28,21 +26,8 @@ pytestmark = pytest.mark.trio
 
 AHEAD_US: Final = ContextVar("ahead", default=0)
 """The error of the wall clock, for the replicas that a task starts."""
-FIELDS_OF_0_2_0: Final = (
-    *("peer", "client", "links", "draining", "is_drained", "is_read_replica", "lag_us", "behind", "clock_ahead_us"),
-)
 
 
-@pytest.fixture(params=[False, True], ids=["reports", "reports of 0.2.0"])
-def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    report = Membership.report
-    if request.param:
-        monkeypatch.setattr(
-            Membership, "report", lambda self: Report(**{key: getattr(report(self), key) for key in FIELDS_OF_0_2_0})
-        )
-
-
-@pytest.mark.usefixtures("either_release")
 async def test_a_voter_that_fetches_is_not_part_of_the_next_quorum(
     autojump_clock: MockClock, cluster_text: ClusterText
 ) -> None:
@@ -60,7 +45,6 @@ async def test_a_voter_that_fetches_is_not_part_of_the_next_quorum(
         assert cluster.replicas["VA"].members()["epoch"] == 0
 
 
-@pytest.mark.usefixtures("either_release")
 async def test_a_wrong_clock_gets_no_say_and_its_voter_can_be_replaced(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:

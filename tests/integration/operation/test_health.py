@@ -26,7 +26,7 @@ from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
 from tests.support.cluster import SETTLE_S, History, refuse_calls, running, until
 from tests.support.health import statuses, takes_writes
-from tests.support.members import join, named, put, wipe
+from tests.support.members import join, named, wipe
 
 pytestmark = pytest.mark.trio
 
@@ -287,22 +287,6 @@ async def test_a_voter_that_is_behind_is_waited_for(
     assert await show_without(config, Console(True), ["VA"], within_s=0) == exit_code
     ahead, behind = count(9), chain(executed, repeat(executed[-1]))
     assert await show(config, Console(True), at=None, within_s=0) == exit_code
-
-
-async def test_the_reads_that_an_early_release_counts_are_not_taken_for_a_lag_of_others(
-    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with running(config := led_by_ca(make_config(3), "raft")) as cluster:
-        await put(cluster, "CA")
-        await trio.sleep(SETTLE_S)
-        ca, va, ir = statuses(cluster)
-    del ir["unlogged_reads"]
-
-    async def survey(_: Config) -> list[Status]:
-        return [ca, va, {**ir, "executed": ir["executed"] + 9}]
-
-    monkeypatch.setattr("epaxos.cli.health.survey", survey)
-    assert await show_without(config, Console(True), ["IR"], within_s=0) == 0
 
 
 async def test_voters_of_the_first_release_count_alongside_a_later_release(

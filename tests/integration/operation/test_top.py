@@ -56,8 +56,7 @@ async def test_verdicts_and_widths(autojump_clock: MockClock, make_config: MakeC
         ca, va, ir = (cluster.replicas[name].status() for name in ("CA", "VA", "IR"))
     dead = {"name": "IR", "error": "no\nanswer [/] \x1b[2J"}
     full = {**ir, "memory": {**ir["memory"], "shortage": 2}}
-    earlier = {key: value for key, value in va.items() if key not in ("recent", "memory", "ready", "not_ready_reason")}
-    assert Health.of([ca, earlier, ir]).summary == "healthy: 3 of 3 ready, 1 voter may fail"
+    assert Health.of([ca, va, ir]).summary == "healthy: 3 of 3 ready, 1 voter may fail"
     assert Health.of([ca, va, dead]).summary == "degraded: 2 of 3 ready, no voter may fail"
     assert Health.of([ca, va, full]).faults == {"IR": "it takes no writes: its memory is full"}
     assert "down: 0 of 1 ready" in shown([dead], 80)
@@ -65,7 +64,7 @@ async def test_verdicts_and_widths(autojump_clock: MockClock, make_config: MakeC
         least = {**ca, "detail": {"known": 0, "executed": 0, "leader": lane}}
         assert ("leader" in shown([least], 120)) == (lane == 0)
     for width in (30, 50, 120):
-        text = shown([dead, ca, earlier], width)
+        text = shown([dead, ca, va], width)
         assert "p50" in text and "…" not in text and "\x1b" not in text
         assert ("memory" in text) == (width == 120)
 

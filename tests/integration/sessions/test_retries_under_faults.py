@@ -95,20 +95,22 @@ class Program:
 class OwnSession(Program):
     async def open(self):
         self.session = self.replica = None
+        self.last = 0
         await self.start(*self.cluster.config.names)
 
     async def writers(self):
         before, self.replica = self.replica, self.cluster.replicas["CA"]
         await catch_up(self.replica)
         if not self.replica.dispatcher.session_table:
-            self.session = await self.enter(self.replica.session(close=False))
+            self.session, self.last = await self.enter(self.replica.session(close=False)), 0
         elif self.replica is not before:
-            resume = self.session.id, self.session.last
+            resume = self.session.id, self.last
             self.session = await self.enter(self.replica.session(resume=resume, close=False))
         return [self.append]
 
     async def append(self, word):
-        propose = partial(self.session.propose, word.encode(), writes=[b"k"], number=self.session.take())
+        self.last = self.session.take()
+        propose = partial(self.session.propose, word.encode(), writes=[b"k"], number=self.last)
         try:
             for _ in range(int(PATIENCE_S / REQUEST_S) - 1):
                 with suppress(epaxos.Unknown):

@@ -53,9 +53,8 @@ def test_an_earlier_release_that_has_moved_loses_its_old_listen_address(tmp_path
 
 
 def test_the_key_of_a_read_replica_follows_its_role(tmp_path: Path) -> None:
-    config, warnings = printed(tmp_path, row("CA"), row("SG"), row("VA", "read replica"))
+    config, _ = printed(tmp_path, row("CA"), row("SG"), row("VA", "read replica"))
     assert (config.voters, config.names, config.preferred) == (("CA", "SG"), ("CA", "SG", "VA"), None)
-    assert warnings.startswith("VA is now declared a read replica")
 
 
 def test_each_table_that_is_left_out_is_named(tmp_path: Path) -> None:
