@@ -5,8 +5,6 @@ import epaxos
 
 
 class Ledger(epaxos.Replicated):
-    lockstep = True  # writes pause during a deploy that changes a type
-
     def __init__(self) -> None:
         self.balances: dict[str, int] = {}
 

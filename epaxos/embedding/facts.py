@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -52,6 +53,7 @@ class Facts(NamedTuple):
     name: str
     now_s: float
     incarnation: int
+    cluster_version: int
     others: tuple[Voter, ...]
     is_voter: bool
     is_closing: bool
@@ -103,6 +105,16 @@ def other_voters(driver: Driver) -> tuple[Voter, ...]:
     )
 
 
+def pausing(others: tuple[Voter, ...], differs: Callable[[Voter], bool]) -> list[Voter]:
+    """Return the voters whose code `differs`, if one of them runs or they are a majority. Its calls are then paused.
+
+    A minority that is down holds up nothing, since it fetches a snapshot when it returns.
+    """
+    found = list(filter(differs, others))
+    is_running = any(each.away_s is None or each.is_loading for each in found)
+    return found if 2 * len(found) > len(others) or is_running else []
+
+
 def is_closing(driver: Driver) -> bool:
     """True if the voters that stay are too few to save another call.
 
@@ -125,6 +137,7 @@ def facts_of(driver: Driver) -> Facts:
         name=driver.name,
         now_s=trio.current_time(),
         incarnation=driver.incarnation,
+        cluster_version=driver.cluster_version,
         others=other_voters(driver),
         is_voter=driver.membership.is_voter,
         is_closing=is_closing(driver),

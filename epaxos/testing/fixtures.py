@@ -11,11 +11,9 @@ from typing import cast
 import pytest
 
 from epaxos.config import Config
-from epaxos.objects.encoding.foresight import unsaveable
 from epaxos.objects.machine import CHANGING_READ_EVENT, ObjectMachine
 from epaxos.objects.proxy import replica_of, replicate
 from epaxos.objects.replicated import Replicated
-from epaxos.objects.schema import schema_of
 from epaxos.observe.log import Log
 
 
@@ -42,8 +40,6 @@ def serve_object() -> Iterator[Callable[[Callable[[], Replicated]], str]]:
     with ExitStack() as stack:
 
         def serve(cls: Callable[[], Replicated]) -> str:
-            if why := unsaveable(schema_of(cls)):
-                raise TypeError(why)
             with socket.create_server(("127.0.0.1", 0)) as probe:
                 address = f"127.0.0.1:{probe.getsockname()[1]}"
             text = f'cluster = "test"\n[[replica]]\nname = "test"\npeer = "127.0.0.1:0"\nclient = "{address}"'

@@ -248,17 +248,16 @@ def test_sigterm_is_a_clean_stop_under_an_event_loop(processes, cluster_text, li
     assert re.findall(r"total (\d+)", processes.logs()) == ["10", "30"]
 
 
-def test_the_fixture_and_the_pin_of_the_pages_work(repository, tmp_path):
+def test_the_fixture_of_the_page_works(repository, tmp_path):
     def blocks(page):
         return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / "how-to" / f"{page}.md").read_text())
 
     examples = repository / "examples"
     shutil.copy(examples / "accounts.py", tmp_path)
     fixture = next(each for each in blocks("replicate-an-object") if "@pytest.fixture" in each)
-    pin = next(each for each in blocks("change-a-class") if "check_versions" in each)
     test = 'def test_add(ledger):\n    assert ledger.add("ann", 5) == 5\n'
-    (tmp_path / "test_pages.py").write_text("\n".join((fixture, pin, test)))
+    (tmp_path / "test_pages.py").write_text("\n".join((fixture, test)))
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert "2 passed" in done.stdout, done.stdout
+    assert "1 passed" in done.stdout, done.stdout

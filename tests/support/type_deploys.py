@@ -1,13 +1,11 @@
-"""A seeded random test of `lockstep`: each deploy changes one thing in a type, which calls use meanwhile.
+"""A seeded random test: each deploy changes one thing in a type, which calls use meanwhile.
 
 python -m tests.support.type_deploys 0 300    # from the first seed to below the second
-python -m tests.support.type_deploys 0 30 --without    # the same without `lockstep`, which must fail
 """
 
 import gc
 import random
 import sys
-import types
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import patch
@@ -20,6 +18,7 @@ from epaxos.objects import caller
 from tests.order import draw_order_from
 from tests.support import deploys
 from tests.support.cluster import until
+from tests.support.releases import edited, module_of
 
 SOURCE = """
 import dataclasses, enum, typing
@@ -41,7 +40,6 @@ def fields_of(order):
     return {fields}
 
 class Shop(epaxos.Replicated, {options}):
-    lockstep = True
     price = bonus = None
 
     def __init__(self):
@@ -80,25 +78,15 @@ CHANGES = {
     "wider annotation": ('["kg"]', '["kg", "lb"]'),
 }
 """Each has old and new texts in turn."""
-WITHOUT = ("lockstep = True", "pass")
 
 
 def source_of(family):
     return SOURCE.format(**dict(zip(("head", "fields", "options"), FAMILIES[family], strict=True)))
 
 
-def edited(source, texts):
-    for old, new in zip(texts[::2], texts[1::2], strict=True):
-        assert old in source, old
-        source = source.replace(old, new)
-    return source
-
-
 def release(source):
     """Return the class `Shop` of a program."""
-    sys.modules["shop_of_types"] = module = types.ModuleType("shop_of_types")
-    exec(source, vars(module))
-    return module.Shop
+    return module_of(source, "shop_of_types").Shop
 
 
 class Sites(deploys.Sites):
@@ -146,12 +134,12 @@ async def open_shop(source, seed=0):
             yield sites
 
 
-async def _live(seed, has_lockstep):
+async def _live(seed):
     rng = random.Random(seed)
-    family, scene = rng.choice(list(FAMILIES)), rng.choice(["rolling", "kills", "sleeper", "turned on"])
-    source = edited(source_of(family), () if has_lockstep else WITHOUT)
+    family, scene = rng.choice(list(FAMILIES)), rng.choice(["rolling", "kills", "sleeper"])
+    source = source_of(family)
     changes = rng.sample(list(CHANGES), 2 if scene == "sleeper" else 1)
-    async with open_shop(source.replace(*WITHOUT) if scene == "turned on" else source, seed) as sites:
+    async with open_shop(source, seed) as sites:
         names = rng.sample(sites.names, 3)
         if scene == "sleeper":
             await sites.stop(sleeper := names.pop(), kill=rng.random() < 0.5)
@@ -170,10 +158,10 @@ async def _live(seed, has_lockstep):
         return Counter([family, scene, *changes], acknowledged=len(sites.told))
 
 
-def run(seed, *, has_lockstep=True):
+def run(seed):
     """Run one seed, and return what happened."""
     draw_order_from(seed)
-    return trio.run(_live, seed, has_lockstep, clock=trio.testing.MockClock(autojump_threshold=0))
+    return trio.run(_live, seed, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 if __name__ == "__main__":
@@ -182,7 +170,7 @@ if __name__ == "__main__":
         gc.collect()
         gc.freeze()  # each restart collects garbage
         try:
-            total += run(each, has_lockstep="--without" not in sys.argv)
+            total += run(each)
         except Exception as error:  # noqa: BLE001
             failed.append(each)
             print(f"seed {each}: {error!r:.400}", flush=True)

@@ -7,12 +7,9 @@ restarted replica has lost the hours. Only declared fields count, since any othe
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import inspect
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 
@@ -25,40 +22,6 @@ def declared_fields(kind: type) -> dict[str, bool]:
     else:
         fields = [(each.name, each.eq, each.init) for each in getattr(kind, "__attrs_attrs__", ())]
     return {name: is_compared and (in_init or not name.startswith("_")) for name, is_compared, in_init in fields}
-
-
-def is_at_default(value: Any, name: str) -> bool:
-    """True if the constructor would give one of the `declared_fields` its value anyway."""
-    if hasattr(kind := type(value), "__struct_fields__"):
-        defaults = dict(zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__), strict=False))
-        field, default = None, defaults.get(name, dataclasses.MISSING)
-    else:
-        fields: Any = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else kind.__attrs_attrs__
-        field = next(each for each in fields if each.name == name)
-        default = field.default
-    factory = getattr(field, "default_factory", getattr(default, "factory", None))
-    with suppress(Exception):  # `==` is code of the program
-        return bool(getattr(value, name) == (factory() if isinstance(factory, type) else default))
-    return False
-
-
-def is_left_out(value: Any, name: str, convert: Callable[[Any], Any]) -> bool:
-    """True if a converter does not write a field: with other values in that field, it gives the same or more items."""
-    slot, written = getattr(type(value), name, None), convert(value)
-
-    def converted_with(item: object) -> Any:
-        if inspect.ismemberdescriptor(slot):
-            slot.__set__(probe, item)
-        else:
-            vars(probe)[name] = item
-        return convert(probe)
-
-    with suppress(Exception):  # a converter that raises has read the field
-        if (probe := copy.copy(value)) is not value:
-            if (other := converted_with(object())) == written:
-                return bool(converted_with(None) == written)
-            return type(other) in (list, tuple, dict) and len(other) > len(written) and is_at_default(value, name)
-    return False
 
 
 def is_array(kind: type) -> bool:

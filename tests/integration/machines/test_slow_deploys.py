@@ -179,7 +179,7 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
     async with open_shop() as sites:
         before = facts_of(sites.replica("CA").dispatcher.driver)._replace(now_s=0, checkpoint=7, newest=7, held=7)
     for own_s, slowness in product((1, 2 * stages.STALL_S, 600), (0.5, 1, 2, 1000)):
-        deploy = stages.Deploy({})
+        deploy = stages.Deploy(lambda version: {})
         deploy.stop(before)
         deploy.step(before, Revisions(), False)
         deploy.answered(True)
@@ -197,7 +197,7 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
         facts = facts_of(sites.replica("CA").dispatcher.driver)._replace(
             checkpoint=7, newest=7, held=7, is_closing=True
         )
-    deploy = stages.Deploy({})
+    deploy = stages.Deploy(lambda version: {})
     deploy.stop(facts)
     for _ in "barrier", "checkpoint":
         deploy.step(facts, Revisions(), False)

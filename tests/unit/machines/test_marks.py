@@ -60,12 +60,12 @@ def test_forgotten_commit_fails_the_next_step_and_all_later_ones(machine, guard,
     assert machine.get() == 1
 
 
-def test_guard_adds_one_statement_to_a_write_and_one_to_its_transaction(machine, guard):
+def test_guard_adds_one_statement_to_a_write_and_two_to_its_transaction(machine, guard):
     machine.db.set_trace_callback((statements := []).append)
     machine.asks_for_commit = True
     for _ in range(10):
         guard.apply(b"add", is_query=False)
-    assert len([each for each in statements if "tally" not in each and "BEGIN" not in each]) == 10 + 1
+    assert len([each for each in statements if "tally" not in each and "BEGIN" not in each]) == 10 + 2
     guard.commit(b"position")
     assert not machine.asks_for_commit
 

@@ -4,7 +4,6 @@ import pydantic
 
 import epaxos
 from epaxos.objects.machine import ObjectMachine
-from epaxos.objects.values import Codec, lacking
 
 Row = pydantic.create_model("Row", **dict.fromkeys(["First Name", "Name", "Price (net)"], (str, "")))
 
@@ -32,13 +31,6 @@ def check_restart(*models):
 
 def test_field_with_a_space_stays_set():
     check_restart(Row(), Row(Name="a"), Row(**{"First Name": ""}), Row(**dict.fromkeys(Row.model_fields, "b")))
-
-
-def test_field_with_a_space_may_be_passed_during_a_deploy():
-    codec = Codec([Row])
-    data = codec.dumps(Row(**{"First Name": ""}))
-    assert not lacking(codec.names(), data)
-    assert lacking(codec.names() - {"Row.First Name"}, data) == "Row.First Name"
 
 
 def test_extra_fields_may_be_changed_in_any_way():

@@ -1,8 +1,7 @@
-"""Pins and marks see what a method runs beyond its body, and nothing else of the program."""
+"""The hashes of the source and of the bytecode see what a method runs beyond its body, and little else."""
 
 import importlib
 import linecache
-import re
 import subprocess
 import sys
 
@@ -10,7 +9,6 @@ import pytest
 
 from epaxos.objects.schema import schema_of
 from epaxos.objects.supervision import Supervision
-from epaxos.testing import MachineFault, check_versions
 
 TARIFFS = """
 RATES = {"day": 101}
@@ -121,7 +119,7 @@ class Office(epaxos.Replicated):
 
 @pytest.fixture
 def guards(tmp_path, monkeypatch):
-    """Give a function that returns the pin and the mark of `sell`, after a change of one text of the program."""
+    """Give a function that returns the revision and the older mark of `sell`, after a change of one text."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
@@ -132,30 +130,28 @@ def guards(tmp_path, monkeypatch):
         linecache.clearcache()
         importlib.invalidate_caches()
         cls = importlib.import_module("office_of_test").Office
-        with pytest.raises(MachineFault) as caught:
-            check_versions(cls, {})
-        return re.findall('"sell": "(.+)"', str(caught.value))[0], schema_of(cls).marks["sell"]
+        return schema_of(cls).revisions["sell"], schema_of(cls).older_marks["sell"]
 
     yield load
     del sys.modules["tariffs_of_test"], sys.modules["office_of_test"]
 
 
-def test_every_number_that_a_method_reaches_changes_its_pin_and_its_mark(guards):
-    pin, mark = guards()
+def test_every_number_that_a_method_reaches_changes_its_revision_and_its_mark(guards):
+    revision, mark = guards()
     changed = {number: guards(str(number), "200") for number in range(101, 127)}
-    assert [number for number, each in changed.items() if each[0] == pin or each[1] == mark] == []
+    assert [number for number, each in changed.items() if each[0] == revision or each[1] == mark] == []
 
 
 def test_no_other_number_does(guards):
-    pin, mark = guards()
+    revision, mark = guards()
     assert guards("90", "80")[1] == guards("91", "81")[1] == mark
-    assert guards("site 902", "site 802")[0] != pin, "a test has one site, so its pin sees texts too"
-    assert [number for number in (901, *range(903, 912)) if guards(str(number), "200")[0] != pin] == []
+    seen = [number for number in range(901, 912) if guards(str(number), "200")[0] != revision]
+    assert seen == [902, 903, 904, 908, 910], "the source has texts, whole types, and the first state"
 
 
 @pytest.mark.slow
 def test_a_mark_is_the_same_in_every_process(guards, tmp_path):
-    code = "import office_of_test as o, epaxos.objects.schema as s; print(s.schema_of(o.Office).marks['sell'])"
+    code = "import office_of_test as o, epaxos.objects.schema as s; print(s.schema_of(o.Office).older_marks['sell'])"
     for seed in "12":
         mark, env = guards()[1], {"PYTHONHASHSEED": seed}
         assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env, text=True).strip() == mark

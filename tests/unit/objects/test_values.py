@@ -6,7 +6,7 @@ import enum
 import importlib
 import importlib.util
 from collections import Counter, OrderedDict, deque, namedtuple
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import PurePosixPath
 from random import Random
@@ -15,7 +15,7 @@ import cbor2
 import pytest
 
 from epaxos.objects.encoding.encoder import PIECE_BYTES, PyEncoder, TooLarge
-from epaxos.objects.values import Codec, UnknownType, lacking
+from epaxos.objects.values import Codec, UnknownType
 from tests.unit.objects.random_values import CONVERTERS, random_types, random_value, shown
 
 ENCODERS = [pytest.param(PyEncoder, id="pure")]
@@ -196,24 +196,3 @@ def test_a_converter_that_raises_is_named():
 def test_a_converter_never_gets_a_value_that_does_not_fit():
     with pytest.raises(UnknownType, match="no class Level"):
         Codec([], {Bag: (str, str)}).loads(CODEC.dumps(Bag([Level.LOW])))
-
-
-def test_a_call_lacks_exactly_what_a_peer_cannot_decode():
-    states = enum.Enum("State", "OPEN"), enum.Enum("State", "OPEN PAUSED")
-    plain, other = make_dataclass("Job", ["state"]), make_dataclass("Job", ["state", "due"])
-    later = make_dataclass("Job", ["state", ("after", object, field(default=states[1].PAUSED))])
-    own = Codec([later, states[1], Box])
-    for value, peer, expected in [
-        (later(states[1].OPEN), plain, ""),
-        ({"a": (later(states[1].PAUSED),)}, plain, "State.PAUSED"),
-        (later(1, after=2), plain, "Job.after"),
-        ([Box(1)], plain, "Box"),
-        (later(1), other, "a default for Job.due"),
-    ]:
-        theirs, data = Codec([peer, states[0]]), own.dumps(value)
-        assert lacking(theirs.names(), data) == expected
-        if expected:
-            with pytest.raises(UnknownType):
-                theirs.restore(cbor2.loads(data))
-        else:
-            assert theirs.loads(data) == plain(states[0].OPEN)

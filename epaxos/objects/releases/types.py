@@ -1,4 +1,4 @@
-"""The hash of a class's types, which `lockstep` makes part of every revision (`revisions.py`).
+"""The hash of a class's types, which is part of every revision (`revisions.py`).
 
 A type is code too. If only CA knows `Order.note`, `replace(order, note=…)` is acknowledged at CA and raises at its
 peers, and no check of the arguments can foresee that.
@@ -22,7 +22,8 @@ from typing import Any, Final
 from epaxos.embedding.kinds import is_model
 from epaxos.objects.annotations import hints_of
 from epaxos.objects.bytecode import nested
-from epaxos.objects.encoding.forms import name_of
+from epaxos.objects.encoding.converted import declared_fields
+from epaxos.objects.encoding.forms import CONVERTED, name_of
 from epaxos.objects.replicated import Replicated, options_of, signature_of
 from epaxos.objects.values import Codec
 
@@ -31,7 +32,7 @@ _OF_FIELDS: Final = ("alias", "validation_alias", "serialization_alias", "exclud
 
 
 def has_lockstep(cls: type[Replicated]) -> bool:
-    """True if a class sets the option. A `lockstep` that its own methods use is a member of the program."""
+    """True if the older revisions of a class have its types. A `lockstep` that its methods use is not that option."""
     if inspect.getattr_static(cls, "lockstep", None) is not True:
         return False
     members = (getattr(each, "fget", each) for base in cls.__mro__ for each in vars(base).values())
@@ -39,21 +40,32 @@ def has_lockstep(cls: type[Replicated]) -> bool:
     return not any("lockstep" in code.co_names for each in functions for code in nested(each.__code__))
 
 
-def types_hash(codec: Codec, objects: Mapping[str, Replicated], named: Iterable[Any]) -> str:
+def types_hash(codec: Codec, objects: Mapping[str, Replicated], named: Iterable[Any] | None = None) -> str:
     """Return the hash of the types that a codec knows, and of new `objects`, which go by their paths.
 
-    Defaults count only in the types that the hints in `named` lead to. Another class may merely be in the same module,
-    such as settings with a default for each site, which would pause the writes for ever.
+    It has no values of defaults, which may come from the environment: the hash of the source has their text. Only the
+    older hash has them, for the attributes and for the types that the hints in `named` lead to.
     """
     outliner, parts = _Outliner(codec), {}
     for path, each in objects.items():
         options = options_of(type(each))
-        initial = {name: outliner.value(item) for name, item in vars(each).items() if name not in options.transient}
+        kept = {name: item for name, item in vars(each).items() if name not in options.transient}
+        initial = sorted(kept) if named is None else {name: outliner.value(item) for name, item in kept.items()}
         parts[path] = [initial, len(options.migrations), each.snapshot_version]
-    outliner.value(list(named))
+    outliner.value(list(named or ()))
     outlines = outliner.outlines(with_defaults=True)
     outliner.value(list(codec.forms))
-    return f"{codec.digest([parts, sorted(outlines + outliner.outlines(with_defaults=False))]):016x}"
+    found = [parts, sorted(outlines + outliner.outlines(with_defaults=False))]
+    if named is None:
+        found.append(sorted(_converted(codec)))
+    return f"{codec.digest(found):016x}"
+
+
+def _converted(codec: Codec) -> Iterator[list[str]]:
+    """Yield the name and the declared fields of each type for which the program has a converter."""
+    for kind, form in codec.forms.items():
+        if form.tag == CONVERTED and not form.is_standard:
+            yield [form.name, *declared_fields(kind)]
 
 
 class _Outliner:

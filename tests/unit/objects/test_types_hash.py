@@ -1,4 +1,4 @@
-"""`lockstep`: what changes the revisions, what must not, and the calls of earlier cluster versions."""
+"""Types: what changes the revisions, what must not, and the calls of earlier cluster versions."""
 
 import subprocess
 import sys
@@ -8,10 +8,12 @@ import pytest
 from epaxos.machines.interface import OtherCode
 from epaxos.objects.commands import Header, command_of
 from epaxos.objects.machine import ObjectMachine
+from epaxos.objects.releases.revisions import revisions_in
 from epaxos.objects.schema import schema_of
-from epaxos.testing import MachineFault, check_versions
-from tests.support.type_deploys import CHANGES, FAMILIES, WITHOUT, edited, release, source_of
+from tests.support.releases import edited, module_of
+from tests.support.type_deploys import CHANGES, FAMILIES, release, source_of
 
+LOCKSTEP = "price = bonus", "lockstep = True\n    price = bonus"
 SETTINGS = "class Kind(", "@dataclasses.dataclass\nclass Settings:\n    site: str = 'CA'\nclass Kind("
 
 
@@ -21,6 +23,10 @@ def shop(*texts, family="dataclass"):
 
 def revision(*texts, family="dataclass"):
     return schema_of(shop(*texts, family=family)).revisions["edit"]
+
+
+def older_revision(*texts, family="dataclass"):
+    return schema_of(shop(*LOCKSTEP, *texts, family=family)).revisions_at(11)["edit"]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -45,6 +51,10 @@ def test_constraints_attributes_and_migrations_give_another_revision():
     assert len({revision(*texts, family="model") for texts in changes}) == len(changes)
 
 
+def test_new_converter_gives_another_revision():
+    assert revision("Replicated, ", "Replicated, converters={Kind: (str, Kind)}") != revision()
+
+
 def test_type_that_no_code_names_counts_without_its_defaults():
     assert revision(*SETTINGS) == revision(*SETTINGS, "'CA'", "'VA'") != revision(*SETTINGS, "site:", "town:")
     named = *SETTINGS, "changes):", "changes: list[Settings]):"
@@ -57,8 +67,8 @@ def test_revision_ignores_imports_and_transient_attributes():
     assert revision(*imports) == revision(*local) == revision()
 
 
-def test_revisions_are_those_that_logs_have():
-    assert {family: revision(family=family) for family in FAMILIES} == {
+def test_older_revisions_are_those_that_logs_have():
+    assert {family: older_revision(family=family) for family in FAMILIES} == {
         "dataclass": "1+58c15b124ceca809(0)",
         "tuple": "1+c236ceda064f84cb(0)",
         "model": "1+212e098eb2e69e9b(0)",
@@ -69,9 +79,9 @@ def test_revisions_are_those_that_logs_have():
 @pytest.mark.slow
 def test_revision_is_the_same_in_every_process():
     source = edited(source_of("model"), ("Decimal(1)", "frozenset('abcdef')"))
-    code = f"{source}\nfrom epaxos.objects.schema import schema_of\nprint(schema_of(Shop).revisions['edit'])"
+    path = module_of(f"{source}\nfrom epaxos.objects.schema import schema_of\nprint(schema_of(Shop).revisions['edit'])")
     for seed in "12":
-        found = subprocess.check_output([sys.executable, "-c", code], env={"PYTHONHASHSEED": seed}, text=True)
+        found = subprocess.check_output([sys.executable, path.__file__], env={"PYTHONHASHSEED": seed}, text=True)
         assert found.strip() == schema_of(release(source)).revisions["edit"]
 
 
@@ -86,34 +96,24 @@ def test_revision_is_the_same_in_every_process():
     ],
 )
 def test_member_of_the_program_called_lockstep_is_not_the_option(member):
-    assert revision("lockstep = True", member) == "1(0)"
+    assert older_revision("lockstep = True", member) == "1(0)"
 
 
 def test_lockstep_counts_only_in_calls_of_cluster_version_10():
     def run(maker, runner, version):
         schema, machine = schema_of(maker), ObjectMachine(runner)
-        machine.apply(machine.revisions.next_switch(schema.revisions_at(version))[0])
+        machine.apply(machine.revisions.next_switch(revisions_in(schema.marks_at(version), version))[0])
         call, keys = schema.methods["edit"].encode((0, 0, "MAIL", {}), {})
-        header = Header(1, bytes(16), keys, False, schema.signatures([call]), schema.marks, True, version)
+        header = Header(1, bytes(16), keys, False, schema.signatures([call]), schema.marks_at(version), True, version)
         machine.apply(command_of([call], header))
         return machine.state.results
 
-    plain, locked, grown = shop(*WITHOUT), shop(), shop(*CHANGES["new field"])
-    assert run(locked, locked, 10)
-    for pair in (plain, locked), (locked, plain), (locked, grown):
+    plain, locked, grown = shop(), shop(*LOCKSTEP), shop(*CHANGES["new field"])
+    assert run(locked, locked, 10) and run(locked, plain, 11) and run(plain, locked, 12)
+    for pair in (plain, locked), (locked, grown):
         assert run(*pair, 9)
-        with pytest.raises(OtherCode, match="`lockstep` types"):
+        with pytest.raises(OtherCode, match=r"types [0-9a-f]{8}"):
             run(*pair, 10)
-
-
-@pytest.mark.parametrize(("option", "advice"), [((), "will pause"), (WITHOUT, "Set `lockstep = True`")])
-def test_check_versions_pins_the_types_unless_the_pins_lack_them(option, advice):
-    texts = "epaxos.writes", "epaxos.reads", *option  # a method without a source file cannot be pinned
-    old, new = shop(*texts), shop(*texts, *CHANGES["new member"])
-    check_versions(old, pins := {"(types)": schema_of(old).types_hash(old())[:8]})
-    check_versions(new, {})
-    with pytest.raises(MachineFault, match=advice):
-        check_versions(new, pins)
 
 
 @pytest.mark.parametrize("saves", [False, True])

@@ -1,0 +1,233 @@
+"""Finds the definitions that a method reaches by name, and hashes them.
+
+The text does not tell the class of `order` in `order.total()`. So an attribute stands for its namesakes in all classes
+and modules that the method can meet. That may find too much. It misses libraries, and names that are computed.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import inspect
+from collections.abc import Collection, Iterable, Iterator
+from functools import cache
+from typing import Any, Final
+
+from epaxos.machines.source.files import Program, program_of
+from epaxos.machines.source.syntax import FUNCTIONS, IMPORTS, Summary, bound_by, definitions, parse, summary_of
+
+NO_SOURCE: Final = "0" * 8
+"""The hash of a method that comes with epaxos, or whose source is unknown."""
+
+
+_NAMED_FIRST: Final = ("__new__", "__init__", "__post_init__")
+"""The special methods that run only if the code names their class."""
+
+
+class _Scope:
+    """The definitions in a module, a class or a function, by name."""
+
+    def __init__(self, block: Iterable[ast.AST], program: Program, package: str, outer: _Scope | None = None) -> None:
+        self.program = program
+        self.package = package
+        self.outer = outer
+        self.names: dict[str, list[ast.AST]] = {}
+        for name, statement in definitions(block):
+            self.names.setdefault(name, []).append(statement)
+        self.is_class = False
+        self._inner: dict[ast.AST, _Scope] = {}
+
+    def inner(self, node: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> _Scope:
+        """Return the scope of a class or function that is defined here."""
+        if node not in self._inner:
+            self._inner[node] = _Scope(node.body, self.program, self.package, self)
+            self._inner[node].is_class = isinstance(node, ast.ClassDef)
+        return self._inner[node]
+
+    def seen_by(self, statement: ast.AST) -> Iterator[_Scope]:
+        """Yield the scopes in which a statement of this one finds its names. A method does not see its class."""
+        scope: _Scope | None = self
+        while scope is not None:
+            if not scope.is_class or (scope is self and not isinstance(statement, FUNCTIONS)):
+                yield scope
+            scope = scope.outer
+
+
+class Source:
+    """The source of some classes, whose instances make up one state machine."""
+
+    def __init__(self, classes: Iterable[type], *, parts: Collection[str] = (), records: Iterable[type] = ()) -> None:
+        """`parts` are the attributes that hold such instances. The state and the arguments may have `records`."""
+        self.parts = {"", *parts}
+        self._modules: dict[tuple[Program, str], _Scope | None] = {}
+        self.summary = cache(summary_of)
+        bases = dict.fromkeys(base for cls in classes for base in cls.__mro__)
+        self._programs = {base: program for base in bases if (program := program_of(base))}
+        self._bodies = {base: self._classes(program, base) for base, program in self._programs.items()}
+        self.machines = [scope for each in self._bodies.values() for scope in each]
+        """The bodies of the classes, and of their bases."""
+        homes = {base.__module__: program for base, program in self._programs.items()}.values()
+        kinds = dict.fromkeys(base for kind in records for base in kind.__mro__)
+        self.records = [scope for kind in kinds for program in homes for scope in self._classes(program, kind)]
+        self._initial: list[tuple[_Scope, ast.AST]] = []
+
+    def module(self, program: Program, name: str) -> _Scope | None:
+        """Return the scope of a module, or None if it is not of the program."""
+        if (program, name) not in self._modules:
+            file = program.file(name)
+            self._modules[program, name] = file and _Scope(parse(file.text), program, file.package)
+        return self._modules[program, name]
+
+    def _defining(self, program: Program, value: Any) -> list[tuple[_Scope, ast.AST]]:
+        """Return the statements with the qualified name of a class or a function."""
+        *outer, name = value.__qualname__.replace(".<locals>", "").split(".")
+        scopes = list(filter(None, [self.module(program, str(value.__module__))]))
+        for step in outer:
+            nodes = [(scope, node) for scope in scopes for node in scope.names.get(step, ())]
+            scopes = [scope.inner(node) for scope, node in nodes if isinstance(node, (ast.ClassDef, *FUNCTIONS))]
+        return [(scope, node) for scope in scopes for node in scope.names.get(name, ())]
+
+    def _classes(self, program: Program, cls: type) -> list[_Scope]:
+        return [scope.inner(node) for scope, node in self._defining(program, cls) if isinstance(node, ast.ClassDef)]
+
+    def add_initial_state(self, transient: Collection[str]) -> None:
+        """Let each hash cover `__init__` and the annotations of attributes, without the `transient` ones.
+
+        The special methods of the records count too, since `sorted` or `==` calls them without their names.
+        """
+        for scope in self.records:
+            special = (name for name in scope.names if name.endswith("__") and name not in _NAMED_FIRST)
+            self._initial += [(scope, node) for name in special for node in scope.names[name]]
+        for scope in self.machines:
+            for name, node in [(name, node) for name, nodes in scope.names.items() for node in nodes]:
+                if name == "__init__" and isinstance(node, FUNCTIONS):
+                    body = [each for step in node.body for each in _without(transient, step)]
+                    self._initial.append((scope, ast.FunctionDef(name, node.args, body, [], None)))
+                elif isinstance(node, ast.AnnAssign) and node.value is None and name not in transient:
+                    self._initial.append((scope, node))
+
+    def hash_of(self, cls: type, name: str) -> str:
+        """Return the hash of a method of one of the classes, and of all that it reaches."""
+        owner = next(base for base in cls.__mro__ if name in vars(base))
+        if (program := self._programs.get(owner)) is None:
+            return NO_SOURCE
+        found = [(scope, node) for scope in self._bodies[owner] for node in scope.names.get(name, ())]
+        if not (found := found or self._defining(program, inspect.unwrap(getattr(cls, name)))):
+            return NO_SOURCE
+        return _Search(self).digest([*found, *self._initial])
+
+
+class _Search:
+    """One search, which ends when the definitions so far name nothing new."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._left: list[tuple[_Scope, ast.AST]] = []
+        self._seen: set[object] = set()
+        self._words: set[str] = set()
+        self._attributes: set[tuple[str, str]] = set()
+        self._open = dict.fromkeys([*source.machines, *source.records])
+        """The classes and modules whose members count as attributes."""
+
+    def digest(self, first: Iterable[tuple[_Scope, ast.AST]]) -> str:
+        """Return the hash of these statements, and of all that they reach. Their order and places do not count."""
+        self._left += first
+        before = None
+        while before != (before := (len(self._seen), len(self._open))) or self._left:
+            while self._left:
+                self._take(*self._left.pop())
+            for scope in list(self._open):
+                for holder, name in list(self._attributes):
+                    # In `self.numbers.add(1)`, `add` is that of a set, and not the machine's method of that name.
+                    is_own = holder in self._source.parts and name != "__init__"
+                    if is_own or scope not in self._source.machines:
+                        self._look_up(scope, name)
+        return hashlib.blake2b(" ".join(sorted(self._words)).encode(), digest_size=4).hexdigest()
+
+    def _is_new(self, key: object) -> bool:
+        is_new = key not in self._seen
+        self._seen.add(key)
+        return is_new
+
+    def _take(self, scope: _Scope, statement: ast.AST) -> None:
+        if not self._is_new((scope, statement)):
+            return
+        if isinstance(statement, ast.ClassDef):
+            if (body := scope.inner(statement)) in self._source.machines:
+                return
+            self._open[body] = None
+            declared = list(filter(_is_declaration, statement.body))
+            self._left += [(body, each) for each in declared]
+            statement = ast.ClassDef(
+                statement.name, statement.bases, statement.keywords, declared, statement.decorator_list
+            )
+        self._follow(scope, statement, self._source.summary(statement))
+
+    def _follow(self, scope: _Scope, statement: ast.AST, summary: Summary) -> None:
+        self._words.add(summary.digest)
+        if summary.has_assert and not __debug__:
+            self._words.add("-O")
+        self._attributes |= summary.attributes
+        for outer in scope.seen_by(statement):
+            for name in summary.names:
+                self._look_up(outer, name)
+        for node in summary.imports:
+            for alias in node.names:
+                self._import(scope, node, alias)
+
+    def _look_up(self, scope: _Scope, name: str) -> None:
+        if not (name in scope.names or "*" in scope.names) or not self._is_new((scope, name)):
+            return
+        for node in scope.names.get(name, ()):
+            if not isinstance(node, IMPORTS):
+                self._left.append((scope, node))
+                continue
+            for alias in node.names:
+                if bound_by(alias) == name:
+                    self._import(scope, node, alias)
+        for node in scope.names.get("*", ()):
+            assert isinstance(node, ast.ImportFrom)
+            if module := self._source.module(scope.program, _origin(scope, node)):
+                self._look_up(module, name)
+
+    def _import(self, scope: _Scope, node: ast.Import | ast.ImportFrom, alias: ast.alias) -> None:
+        """Follow an import into the program. Of a library only the name counts."""
+        if isinstance(node, ast.Import):
+            steps = alias.name.split(".")
+            names = [".".join(steps[:count]) for count in range(1, len(steps) + 1)]
+            origin = None
+        else:
+            names = [f"{_origin(scope, node)}.{alias.name}"]
+            origin = self._source.module(scope.program, _origin(scope, node))
+        modules = [module for name in names if (module := self._source.module(scope.program, name))]
+        self._open |= dict.fromkeys(modules)
+        if origin is not None:
+            self._look_up(origin, alias.name)
+        elif not modules:
+            self._words.add(f"{bound_by(alias)}={names[-1]}")
+
+
+def _origin(scope: _Scope, node: ast.ImportFrom) -> str:
+    package = scope.package.rsplit(".", node.level - 1)[0] if node.level else ""
+    return ".".join(filter(None, [package, node.module]))
+
+
+def _is_declaration(member: ast.stmt) -> bool:
+    """True for the parts of a class that take effect without being named: fields, special methods and validators."""
+    if not isinstance(member, FUNCTIONS):
+        return True
+    callees = (each.func if isinstance(each, ast.Call) else each for each in member.decorator_list)
+    is_validator = any("validator" in getattr(each, "attr", getattr(each, "id", "")) for each in callees)
+    return is_validator or member.name.endswith("__") or member.name == "model_post_init"
+
+
+def _without(transient: Collection[str], statement: ast.stmt) -> Iterator[ast.stmt]:
+    """Yield a statement of `__init__`, without what it assigns to transient attributes."""
+    match statement:
+        case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)) if len(targets) == len(values):
+            for target, value in zip(targets, values, strict=True):
+                yield from _without(transient, ast.Assign([target], value))
+        case ast.Assign([ast.Attribute(attr=name)]) | ast.AnnAssign(ast.Attribute(attr=name)) if name in transient:
+            pass
+        case _:
+            yield statement

@@ -1,0 +1,171 @@
+"""What one statement says and names, without its layout and without what differs between versions of Python."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import hashlib
+import re
+import warnings
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+IMPORTS: Final = (ast.Import, ast.ImportFrom)
+_COMPREHENSIONS: Final = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+_SCOPES: Final = (*FUNCTIONS, ast.Lambda, ast.ClassDef, *_COMPREHENSIONS)
+_IGNORED: Final = ("ctx", "kind", "type_comment")
+_LOGS: Final = re.compile(r"(?i)print|_*(log|logger|logging)\.(debug|info|warning|error|exception|critical)")
+_HARMLESS: Final = ("len", "repr", "str")
+
+
+class Summary(NamedTuple):
+    """One statement, as the search needs it."""
+
+    digest: str
+    names: set[str]
+    """The names that it takes from the scopes around it."""
+    attributes: set[tuple[str, str]]
+    """Each attribute that it uses, after the attribute that holds the object: `[]` for an item, or else empty."""
+    imports: list[ast.Import | ast.ImportFrom]
+    has_assert: bool
+
+
+@functools.lru_cache(maxsize=64)
+def parse(text: str) -> list[ast.stmt]:
+    """Return the statements of a module. It has none if it is no valid Python, and so cannot have been imported."""
+    with warnings.catch_warnings(action="ignore"):  # the import has given them already
+        try:
+            return ast.parse(text).body
+        except (SyntaxError, ValueError):
+            return []
+
+
+def summary_of(statement: ast.AST) -> Summary:
+    """Walk a statement in a fixed order. There is no recursion, since a long sum is a deep tree."""
+    found = Summary("", set(), set(), [], False)
+    words: list[str] = []
+    left: list[tuple[Any, frozenset[str]]] = [(statement, frozenset())]
+    while left:
+        node, local = left.pop()
+        if isinstance(node, list):
+            words.append(f"[{len(node)}")
+            left += [(each, local) for each in reversed(node)]
+        elif isinstance(node := _plain(node), ast.Constant):
+            words.append(hex(node.value) if type(node.value) is int else ascii(node.value))
+        elif isinstance(node, ast.AST):
+            fields = _fields(node)
+            words.append(f"{type(node).__name__}({' '.join(fields)})")
+            inner = local | _bound_in(node) if isinstance(node, _SCOPES) else local
+            for name, value in reversed(fields.items()):
+                left.append((value, inner if name == "body" or isinstance(node, _COMPREHENSIONS) else local))
+            _note(node, local, found)
+        else:
+            words.append(ascii(node))
+    has_assert = "__debug__" in found.names or any(each.startswith("Assert(") for each in words)
+    digest = hashlib.blake2b("\n".join(words).encode(), digest_size=16).hexdigest()
+    return found._replace(digest=digest, has_assert=has_assert)
+
+
+def _fields(node: ast.AST) -> dict[str, Any]:
+    """Return the fields that count, by name. Empty ones do not, since a later Python has further fields."""
+    fields = {
+        name: [each for each in value if not _is_idle(each)] if isinstance(value, list) else value
+        for name, value in ast.iter_fields(node)
+        if name not in _IGNORED
+    }
+    return {name: fields[name] for name in sorted(fields) if fields[name] is not None and fields[name] != []}
+
+
+def _plain(node: Any) -> Any:
+    """Join the texts of an f-string, which each Python cuts in its own way."""
+    if not isinstance(node, ast.JoinedStr):
+        return node
+    values: list[Any] = []
+    for is_text, run in groupby(node.values, lambda each: isinstance(each, ast.Constant)):
+        if not is_text:
+            values += run
+        elif text := "".join(vars(each)["value"] for each in run):
+            values.append(ast.Constant(text))
+    if any(not isinstance(each, ast.Constant) for each in values):
+        return ast.JoinedStr(values)
+    return values[0] if values else ast.Constant("")
+
+
+def _is_idle(node: Any) -> bool:
+    """True for `pass`, a docstring, and a line such as `log.info(…)` whose arguments call nothing of the program."""
+    if not isinstance(node, ast.Expr):
+        return isinstance(node, ast.Pass)
+    if not isinstance(call := node.value, ast.Call):
+        return isinstance(call, ast.Constant)
+    effects = (each for each in ast.walk(call) if isinstance(each, ast.Call | ast.NamedExpr) and each is not call)
+    is_harmless = all(isinstance(each, ast.Call) and _dotted(each.func) in _HARMLESS for each in effects)
+    return is_harmless and bool(_LOGS.fullmatch(_dotted(call.func)))
+
+
+def _dotted(node: ast.AST) -> str:
+    """Return a callee such as `print` or `log.info`. Longer ones give no such text."""
+    if isinstance(node, ast.Attribute):
+        return f"{getattr(node.value, 'id', '')}.{node.attr}"
+    return getattr(node, "id", "")
+
+
+def _note(node: ast.AST, local: frozenset[str], found: Summary) -> None:
+    if isinstance(node, ast.Name) and node.id not in local:
+        found.names.add(node.id)
+    elif isinstance(node, ast.Attribute):
+        found.attributes.add(
+            ("[]" if isinstance(node.value, ast.Subscript) else getattr(node.value, "attr", ""), node.attr)
+        )
+    elif isinstance(node, IMPORTS):
+        found.imports.append(node)
+    elif (annotation := getattr(node, "annotation", None)) is not None:
+        texts = (each.value for each in ast.walk(annotation) if isinstance(each, ast.Constant))
+        found.names.update(name for text in texts if isinstance(text, str) for name in re.findall(r"\w+", text))
+
+
+def _bound_in(scope: ast.AST) -> frozenset[str]:
+    """Return the parameters and local variables of a function or a comprehension."""
+    nodes = list(_within(ast.iter_child_nodes(scope)))
+    bound = {each.arg for each in nodes if isinstance(each, ast.arg)}
+    bound |= {each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
+    shared = (name for each in nodes if isinstance(each, ast.Global | ast.Nonlocal) for name in each.names)
+    return frozenset() if isinstance(scope, ast.ClassDef) else frozenset(bound.difference(shared))
+
+
+def _within(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yield these nodes and those in them, but nothing from within a further scope."""
+    left = list(nodes)
+    for node in left:
+        yield node
+        left += () if isinstance(node, _SCOPES) else ast.iter_child_nodes(node)
+
+
+def definitions(block: Iterable[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
+    """Yield each name that a block binds or changes, with the statement that does so. `import *` binds `*`."""
+    for statement in block:
+        if isinstance(statement, (*FUNCTIONS, ast.ClassDef)):
+            yield statement.name, statement
+        elif isinstance(statement, IMPORTS):
+            yield from ((bound_by(each), statement) for each in statement.names)
+        elif any(isinstance(each, (*FUNCTIONS, ast.ClassDef, *IMPORTS)) for each in _within([statement])):
+            yield from definitions(ast.iter_child_nodes(statement))
+        elif isinstance(statement, ast.stmt) and not _is_idle(statement):
+            yield from ((name, statement) for name in {_changed(each) for each in _within([statement])} - {""})
+
+
+def bound_by(alias: ast.alias) -> str:
+    """Return the name that one item of an import binds."""
+    return alias.asname or alias.name.partition(".")[0]
+
+
+def _changed(node: Any) -> str:
+    """Return `RATES` for `RATES = …`, `RATES["eu"] = …` and the statement `RATES.update(…)`. Otherwise return ""."""
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and isinstance(node.value.func, ast.Attribute):
+        node = node.value.func
+    elif not isinstance(getattr(node, "ctx", None), ast.Store):
+        return ""
+    while isinstance(node, ast.Attribute | ast.Subscript):
+        node = node.value
+    return getattr(node, "id", "")
