@@ -1,0 +1,60 @@
+"""Edited code of machines, objects and SQLite. No acknowledged write may get another result."""
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.sqlite import revisions
+from epaxos.sqlite.caller import CALLERS
+from epaxos.sqlite.commands import CHECKED_WRITE, run_call_of
+from tests.support.edits import Release, open_bank, run
+
+EDITED = Release((11,))
+
+
+@pytest.mark.parametrize("seed", [2, 19, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 5, 11, 17))])
+def test_no_deploy_changes_an_acknowledged_result(seed):
+    assert run(seed)["acknowledged"]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("kind", ["object", "sqlite without a file"])
+async def test_lone_replica_starts_after_a_kill_and_an_edit_once_it_has_rested(autojump_clock, kind):
+    async with open_bank(kind, 1) as sites:
+        for _ in range(2):
+            assert await sites.pay("CA")
+            await trio.sleep(3)
+        await sites.stop(kill=True)
+        assert await sites.restart(EDITED, ["CA"])
+
+
+@pytest.mark.trio
+async def test_run_is_paused_while_its_source_differs_and_goes_on_without_a_dead_voter(autojump_clock):
+    async with open_bank("sqlite") as sites:
+        assert await sites.pay("CA")
+        await sites.stop("IR", kill=True)
+        assert await sites.pay("CA") and await sites.restart(EDITED, ["CA"])
+        with pytest.raises(epaxos.Rejected, match=r"`run` is paused: VA has machine_version 1 .*, CA has"):
+            await epaxos.sql(sites.at["VA"]).run("paused")
+        assert await sites.restart(EDITED, ["VA"]) and await sites.pay("VA")
+        assert await sites.restart(EDITED, ["IR"]) and sorted(sites.told.values()) == [10, 10, 11]
+
+
+@pytest.mark.trio
+async def test_command_of_a_replaced_source_has_no_effect(autojump_clock):
+    """A voter that has crashed with a command under way brings it back after the deploy."""
+    async with open_bank("sqlite", 1) as sites:
+        assert await sites.pay("CA")
+        caller = CALLERS[sites.at["CA"]]
+        late = caller.deploy.revision.pack() + caller._command(CHECKED_WRITE, run_call_of("late"))
+        assert await sites.restart(EDITED, ["CA"]) and await sites.pay("CA")
+        with pytest.raises(epaxos.Refused, match=revisions.NOT_IN_FORCE):
+            await sites.at["CA"].propose(late, writes=[b"sqlite"])
+
+
+@pytest.mark.trio
+async def test_higher_version_fetches_the_state_if_it_has_missed_an_edit_of_the_lower_one(autojump_clock):
+    async with open_bank("sqlite") as sites:
+        await sites.stop("IR")
+        assert await sites.pay("CA") and await sites.restart(EDITED, ["CA", "VA"]) and await sites.pay("CA")
+        assert await sites.restart(Release((11, 12)), ["IR"])
