@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import marshal
 import os
-import shutil
 import tempfile
 import weakref
 from bisect import bisect_right
@@ -19,6 +18,7 @@ from typing import IO, Any, Final, NamedTuple, overload
 
 from epaxos.checksum import crc32
 from epaxos.runtime import system
+from epaxos.runtime.free_space import free_bytes
 
 Directory = Path | str | None
 """The place of the file. With None it is that of the system, which is often in memory too."""
@@ -89,7 +89,7 @@ class Spool(MutableSequence[bytes]):
         block = _Block(self._written, self._file_bytes, len(data), crc32(data))
         # A backup must still succeed after the data directory was deleted.
         directory = self._directory if self._directory and os.path.exists(self._directory) else tempfile.gettempdir()
-        if shutil.disk_usage(directory).free - len(data) < room.untouched_bytes:
+        if free_bytes(directory, [self._file.fileno()] if self._file else []) - len(data) < room.untouched_bytes:
             if room.can_hold(len(data)):
                 return block._replace(held=data)
             if room.is_strict:

@@ -4,11 +4,9 @@ import itertools
 import logging
 import math
 import random
-import shutil
 import sqlite3
 from contextlib import asynccontextmanager, closing, nullcontext
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 import trio
@@ -136,14 +134,12 @@ async def test_what_would_stop_a_replica_is_refused_whatever_its_cause(alone, mo
 
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_a_dry_run_leaves_a_quarter_of_the_disk_or_is_left_out(alone, tmp_path, monkeypatch, has_room):
-    def usage(folder):
+    def free_bytes(folder):
         is_full = (tmp_path / "db-dry-run" / ("db-latch" if has_room else "db")).exists()
-        return shutil.disk_usage(folder)._replace(free=24 if is_full else 100)
+        return 24 if is_full else 100
 
     async with alone(-1 if has_room else 50_000) as (_, db, _connect):
-        monkeypatch.setattr(
-            machine, "shutil", Mock(wraps=shutil, disk_usage=usage)
-        )  # the log's disk must not look full
+        monkeypatch.setattr(machine, "free_bytes", free_bytes)
         if has_room:
             with pytest.raises(epaxos.Refused, match="three quarters of the free disk"):
                 await db.execute(SLOW)
