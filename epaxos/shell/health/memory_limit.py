@@ -14,19 +14,17 @@ import time
 from contextlib import suppress
 from typing import Final, Protocol as Interface
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.pressure import MemoryFull, Pressure
+from epaxos.ids import PeerId
 from epaxos.observe.log import Log
 from epaxos.shell.health import heap
 
 DEFAULT_SHARE: Final = 2 / 3
 """The default limit, as a share of the memory that the system allows. The rest is for snapshots, replies and writes in
 flight."""
-RESIDENT_SHARE: Final = 0.9
-"""Once this share of the allowed memory is resident, writes are refused even if much of it is free for reuse. New
+CEILING_SHARE: Final = 0.1
+"""Once only this share of the allowed memory is free, writes are refused even if much of the rest could be reused. New
 values may not fit into the gaps."""
-ROOM_SHARE: Final = 0.8
-"""The share of the free memory that one command may take (see `has_room`). The rest is a margin: estimates are inexact,
-and a peer may have less memory."""
 WARNING_SHARE: Final = 0.8
 """The share of the limit at which the pressure becomes `Pressure.LOW`."""
 HYSTERESIS: Final = 0.02
@@ -39,8 +37,10 @@ STEP_BYTES: Final = 50_000_000
 is skipped."""
 SKIPPED_MAX: Final = 20
 """The most measurements that are skipped in a row."""
+LIMITS_EVERY_S: Final = 1.0
+"""How often the limits of the system are read."""
 SURVEY_EVERY_S: Final = 0.5
-"""The shortest interval between two surveys: the expensive measurements of freed memory and of the system's limits."""
+"""The shortest interval between two surveys: the expensive measurements of freed memory."""
 SURVEY_SHARE: Final = 0.005
 """The largest share of the time that surveys may take."""
 CLIENTS_SHARE: Final = 0.05
@@ -76,8 +76,11 @@ class MemoryLimit:
         If it is 0, the default limit applies if `has_default` is true. Otherwise there is no limit.
         """
         self.pressure = Pressure.NONE
+        self.announced_bytes = 0
+        """`free_bytes` at the last `look`, rounded so that it seldom changes. 0 without a limit."""
         self.clients: Clients | None = None
         self._clients_bytes = 0
+        self._awaits_snapshot = False
         self._has_default = has_default
         self._log = log
         self._freed = heap.FreedMemory()
@@ -88,12 +91,15 @@ class MemoryLimit:
     def set_limit(self, setting_bytes: int) -> None:
         """Take `limits.memory_bytes`. The next `look` derives `limit_bytes` from it."""
         self._setting_bytes = setting_bytes
-        self.limit_bytes = 0
+        self.limit_bytes = self.announced_bytes = 0
         self._is_on = self._has_default or setting_bytes > 0
-        self._measure_s = self._survey_s = 0.0
+        self._measure_s = self._limits_s = self._survey_s = 0.0
 
-    def look(self) -> bool:
-        """Measure, unless that was done a moment ago. Return True if `pressure` or `limit_bytes` has changed."""
+    def look(self, awaits_snapshot: bool = False) -> bool:
+        """Measure, unless that was done a moment ago. Return True if there is a new `input`.
+
+        The replica counts as full while it `awaits_snapshot`. See `MemoryPressure.awaits_snapshot`.
+        """
         now_s = time.monotonic()
         if now_s < self._measure_s:
             return False
@@ -108,7 +114,11 @@ class MemoryLimit:
         self._measure_s += min(steps, SKIPPED_MAX) * MEASURE_EVERY_S
         if not self._is_on:
             return False
-        limit_before = self.limit_bytes
+        if now_s >= self._limits_s:  # `docker update`, or the resize of a pod, changes the limit of a running process
+            self._limits_s = now_s + LIMITS_EVERY_S
+            self._read_limits(sizes)
+        told = self.limit_bytes, self.announced_bytes
+        self.limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
         if sizes.resident_bytes < (WARNING_SHARE - HYSTERESIS) * min(self.limit_bytes, self._allowed_bytes):
             self._freed_bytes = 0
             self._freed.forget()
@@ -117,49 +127,57 @@ class MemoryLimit:
             self._make_room()
         elif self.pressure is not Pressure.FULL and self._level() is Pressure.FULL:
             self._make_room()
+        self.announced_bytes = _rounded(self._free_bytes)
         before = self.pressure
-        self.pressure = self._level()
+        self._awaits_snapshot = awaits_snapshot
+        self.pressure = Pressure.FULL if awaits_snapshot else self._level()
         if self.pressure is before:
-            return self.limit_bytes != limit_before
+            return (self.limit_bytes, self.announced_bytes) != told
         if self.pressure:
             self._log.event("memory_full" if self.pressure is Pressure.FULL else "memory_low", self.advice)
         else:
             self._log.event("memory_ok")
         return True
 
-    def has_room(self, size_bytes: int) -> bool:
-        """True if the system would give this process `size_bytes` more memory now, with a margin.
+    def free_bytes(self, wanted_bytes: int = 0) -> int:
+        """Return what the system would give this process now. Tidy up first, unless that is twice `wanted_bytes`.
 
-        Gaps between small objects do not count, since a long reply or a large table cannot use them.
+        `limits.memory_bytes` does not count, since a full replica must still serve pops. Neither do gaps between small
+        objects, which a long reply or a large table cannot use.
         """
-        try:
-            if 2 * size_bytes <= self._allowed_bytes - heap.sizes().resident_bytes:
-                return True
-            heap.MALLOC.trim()
-            sizes = heap.sizes()
-            return size_bytes <= ROOM_SHARE * (heap.allowed(sizes)[0] - sizes.resident_bytes)
-        except OSError:
-            return size_bytes <= ROOM_SHARE * (self._allowed_bytes - self._resident_bytes)
+        with suppress(OSError):
+            self._take(heap.sizes())
+            if self._free_bytes < 2 * wanted_bytes:
+                heap.MALLOC.trim()
+                self._take(sizes := heap.sizes())
+                self._read_limits(sizes)
+        return self._free_bytes
 
     def can_hold(self, size_bytes: int) -> bool:
         """True if the process can keep `size_bytes` more for a while, and stay below the level of the warning.
 
-        The margin of `has_room` would shrink to nothing for a caller that asks again for each piece. Other processes
-        count too: a state that is larger than the memory may be in a database server on this machine.
+        Other processes count too: a state that is larger than the memory may be in a database server on this machine.
         """
         try:
-            if self._stays_below_warning(size_bytes):
-                return True
-            heap.MALLOC.trim()
-            return self._stays_below_warning(size_bytes)
+            self._read_limits(heap.sizes())
+            free_bytes = min(self.free_bytes(self._allowed_bytes), heap.available_bytes())
         except OSError:
             return False
+        limit_bytes = min(self._setting_bytes or self._allowed_bytes, self._resident_bytes + free_bytes)
+        return self._resident_bytes + size_bytes <= WARNING_SHARE * limit_bytes
 
-    def _stays_below_warning(self, size_bytes: int) -> bool:
-        sizes = heap.sizes()
-        allowed_bytes = min(heap.allowed(sizes)[0], sizes.resident_bytes + heap.available_bytes())
-        limit_bytes = min(self._setting_bytes or allowed_bytes, allowed_bytes)
-        return sizes.resident_bytes + size_bytes <= WARNING_SHARE * limit_bytes
+    def input(self, me: PeerId) -> MemoryFull:
+        """Return the input that tells the engine of the last `look`."""
+        advice = self.advice if self.pressure is Pressure.FULL else ""
+        limit_bytes = min(self.limit_bytes, int(DEFAULT_SHARE * self._allowed_bytes))
+        return MemoryFull(me, advice, limit_bytes, self.announced_bytes, self.free_bytes)
+
+    @property
+    def _free_bytes(self) -> int:
+        return max(0, self._allowed_bytes - self._resident_bytes)
+
+    def _read_limits(self, sizes: heap.Sizes) -> None:
+        self._allowed_bytes, self._source = heap.allowed(sizes)
 
     def _take(self, sizes: heap.Sizes) -> None:
         # Freed memory that went back to the kernel must not be subtracted twice.
@@ -181,10 +199,8 @@ class MemoryLimit:
         self._clients_bytes = self.clients.held_bytes()
 
     def _survey(self, sizes: heap.Sizes) -> None:
-        """Measure the system's limit and the reusable memory, and schedule the next survey."""
+        """Measure the reusable memory, and schedule the next survey."""
         began_s = time.thread_time()
-        self._allowed_bytes, self._source = heap.allowed(sizes)
-        self.limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
         self._freed_bytes = min(sizes.resident_bytes, self._freed.measure(sizes.resident_bytes))
         if self._level() is Pressure.FULL and heap.MALLOC.returned_bytes():
             # `returned_bytes` is too high if threads have started since the first trim, because it counts their stacks.
@@ -200,7 +216,7 @@ class MemoryLimit:
 
     @property
     def _is_at_ceiling(self) -> bool:
-        return self._resident_bytes >= RESIDENT_SHARE * self._allowed_bytes
+        return self._free_bytes <= CEILING_SHARE * self._allowed_bytes
 
     def _level(self) -> Pressure:
         share = self._used_bytes / self.limit_bytes
@@ -214,6 +230,8 @@ class MemoryLimit:
         # Cap the estimate: subscribers share one message, but each of them counts its size.
         clients_mb = min(self._clients_bytes, self._used_bytes) / 1e6
         users = "" if self.clients is None else f", {clients_mb:.0f} MB for clients and the rest for data"
+        if self._awaits_snapshot:
+            return "the writes during a snapshot did not fit into memory, and wait for the next snapshot: add memory"
         if self._is_at_ceiling:
             return (
                 f"{self._resident_bytes / 1e6:.0f} MB of memory are resident{users}, and {self._source} allows "
@@ -233,3 +251,9 @@ class MemoryLimit:
             "shortage": int(self.pressure),
             "advice": self.advice if self.pressure else "",
         }
+
+
+def _rounded(free_bytes: int) -> int:
+    """Round down to four bits, but not below a page: 0 would mean that the number is unknown."""
+    shift = max(free_bytes.bit_length() - 4, 12)
+    return max(free_bytes >> shift, 1) << shift

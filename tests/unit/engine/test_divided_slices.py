@@ -155,7 +155,7 @@ class Run:
         copies = Copies(sessions, self.in_flight, is_idle=lambda session: rng.random() < 0.1)
         self.queue.adopt(replace(context, sift_retries=copies.sift, holds_retry=copies.holds))
         self.admission.headroom.share_bytes = 4 * LARGE_BYTES
-        self.admission.headroom.has_room = lambda size_bytes: False
+        self.admission.headroom.least_free_bytes = lambda wanted_bytes: 0
         self.credit = rng.choice([1, 3, 100])
         self.in_flight.grant(self.credit)
         self.machine = Machine(sessions)

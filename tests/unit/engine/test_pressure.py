@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.pressure import Demand, Pressure
 from epaxos.engine.space import Space, advice, pressure
 from epaxos.storage.interface import FreeSpace
 
@@ -48,12 +48,29 @@ def test_low_disk_space_causes_a_warning_while_the_next_snapshot_still_fits():
     [(100 * GB, GB, 2 * GB), (4 * GB, 3 * GB, 1_500 * MB)],
     ids=["the limit", "a quarter of the disk"],
 )
-def test_space_gives_up_pins_then_writes_then_deletes(size_bytes, limit_bytes, tight_bytes):
+def test_space_refuses_last_what_frees_space(size_bytes, limit_bytes, tight_bytes):
     space = Space(limit_bytes)
-    marks = tight_bytes, GB, GB // 2
+    marks = tight_bytes, GB, 750 * MB, 500 * MB, 375 * MB, 250 * MB
     for left_bytes, given_up in [(mark - less, at + less) for at, mark in enumerate(marks) for less in (0, 1)]:
         space.on_free_space(FreeSpace(left_bytes, size_bytes, size_bytes))
-        assert [space.is_tight, space.is_full, not space.can_free()] == [mark < given_up for mark in range(3)]
+        taken = map(space.takes, (Demand.WRITE, Demand.READ, Demand.DELETE, Demand.CLEAR))
+        assert [not space.is_tight, *taken, space.can_save()] == [mark >= given_up for mark in range(6)]
+        assert space.takes(Demand.SCAN) == space.can_save(GB // 8 + 1) == space.takes(Demand.DELETE)
+        assert space.takes(Demand.NONE)
+
+
+def test_an_unfinished_snapshot_takes_no_room_from_deletes():
+    space = Space(GB)
+    space.on_free_space(FreeSpace(300 * MB, 9 * GB, 9 * GB))
+    space.unfinished_bytes = 200 * MB
+    assert space.takes(Demand.DELETE) and not space.takes(Demand.READ)
+
+
+def test_a_state_that_has_shrunk_waits_for_no_long_pause():
+    space = Space(GB)
+    space.on_free_space(FreeSpace(GB - 1, 9 * GB, 9 * GB))
+    asked = [second for second in range(230) if space.take_checkpoint(second * 10**6, 10 if second < 200 else 4)]
+    assert asked == [0, 10, 30, 70, 150, 200, 210]
 
 
 def test_a_disk_that_stays_full_asks_for_checkpoints_ever_less_often():

@@ -1,4 +1,5 @@
-"""While a disk is full, what clients write at its replica is refused for that reason. At no other time."""
+"""While a disk is full, what clients write at its replica is refused for that reason. So may a read be, if it
+would be logged. Neither is at any other time."""
 
 from __future__ import annotations
 
@@ -26,11 +27,11 @@ class RefusedForSpace(Invariant):
             self._full.add(incarnation)
 
     def asked(self, call: Call) -> None:
-        if call.incarnation in self._full and not call.form.pure:
+        if call.incarnation in self._full:
             self._hopeless.add(call.number)
 
     def answered(self, call: Call) -> None:
-        if call.number in self._hopeless:
+        if call.number in self._hopeless and not call.form.pure:
             raise self.no(f"{call} was applied although the disk was full")
 
     def finished(self, final: FinalState) -> None:

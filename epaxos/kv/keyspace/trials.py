@@ -1,0 +1,54 @@
+"""What this replica has seen of each script: whether its last call ended within its limits, and what it needed.
+
+Only admission reads this. It differs between replicas, so no result of a command may depend on it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.kv.keyspace.budget import REPLY_COPIES, SCRIPT_BYTES, SHORT_BYTES
+
+SCRIPTS_MAX: Final = 1_000
+"""The most scripts that are remembered. Those that have not run for longest become unproven again."""
+FADING: Final = 16
+"""Each smaller call lowers the estimate of a script by 1/FADING."""
+ESTIMATE_BYTES_MAX: Final = 1 << 19
+"""A script that has needed more stays unproven. With a larger estimate it could be refused for lack of memory, and then
+no smaller call would ever lower that estimate."""
+
+
+class Trials:
+    """The *proven* scripts: those that have reached no limit at their last call here, and need little memory."""
+
+    def __init__(self) -> None:
+        self._needed_bytes: dict[int, int] = {}
+        """By the hash of the source, since a thousand sources could take 64 MB. The latest call is last."""
+        self._has_waste = False
+
+    def is_proven(self, source: bytes | None) -> bool:
+        """True if a script is proven. None stands for one that is not stored."""
+        return self._needed_bytes.get(hash(source), ESTIMATE_BYTES_MAX) < ESTIMATE_BYTES_MAX
+
+    def estimate_bytes(self, source: bytes | None) -> int:
+        """Return the memory that the next call of a script is likely to leave in use."""
+        return min(self._needed_bytes.get(hash(source), SHORT_BYTES), ESTIMATE_BYTES_MAX)
+
+    def prove(self, source: bytes, kept_bytes: int, reply_bytes: int) -> None:
+        """Take note of a call that has reached no limit. A long reply alone does not make a script unproven."""
+        needed_bytes = max(kept_bytes, SCRIPT_BYTES) + min(REPLY_COPIES * reply_bytes, ESTIMATE_BYTES_MAX // 2)
+        before_bytes = self._needed_bytes.pop(hash(source), 0)
+        self._needed_bytes[hash(source)] = max(needed_bytes, before_bytes - before_bytes // FADING)
+        if len(self._needed_bytes) > SCRIPTS_MAX:
+            del self._needed_bytes[next(iter(self._needed_bytes))]
+
+    def disprove(self, source: bytes, *, is_waste: bool) -> None:
+        """Take note of a call that was undone at a limit. It `is_waste` if it ran for long."""
+        self._needed_bytes.pop(hash(source), None)
+        self._has_waste |= is_waste
+
+    def take_waste(self) -> bool:
+        """See `BatchMachine.take_waste`."""
+        has_waste = self._has_waste
+        self._has_waste = False
+        return has_waste
