@@ -22,6 +22,7 @@ from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
 from epaxos.security.exposure import CLOSED_VERSION
+from tests.conftest import WITHIN_S, ClusterText
 from tests.kit.operations.hosts import Host
 from tests.kit.operations.world import FILE, World
 from tests.support.world import events, in_a_world, result, told
@@ -101,11 +102,15 @@ async def test_serve_clients_asks_for_its_own_password_or_else_that_of_the_file(
 
 
 @pytest.mark.trio
-async def test_serve_clients_refuses_and_closes_an_open_listener(remote: Remote, tmp_path: Path) -> None:
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_serve_clients_refuses_and_closes_an_open_listener_of_a_new_cluster(
+    remote: Remote, tmp_path: Path, cluster_text: ClusterText, voters: int
+) -> None:
+    """One of three voters does not use the newest cluster version before it has met the others."""
     remote("127.0.0.2")
-    async with opening(ALONE, tmp_path) as replica:
+    async with opening(cluster_text(voters), tmp_path) as replica:
         listeners = await listen_on(Address("127.0.0.2", 0))
-        with pytest.raises(ConfigError, match=BOTH_REMEDIES):
+        with pytest.raises(ConfigError, match=BOTH_REMEDIES), trio.fail_after(WITHIN_S):
             await serve_clients(replica, listeners, limits=replica.config.limits)
         assert listeners[0].socket.fileno() == -1
 
