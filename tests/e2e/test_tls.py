@@ -36,7 +36,8 @@ async def main():
 asyncio.run(main())
 with epaxos.SyncClient("cluster.toml", "IR") as store:
     assert store.get("long") == bytes(900_000)
-    print(store.get("greeting"))
+    (greeting,) = {store.get("greeting") for _ in range(100)}  # enough for the client to read in this thread
+    print(greeting)
 """
 
 
