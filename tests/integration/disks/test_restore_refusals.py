@@ -13,7 +13,7 @@ import trio
 
 import epaxos
 from epaxos.backup import restore
-from epaxos.backup.file import END, FORMAT, HISTORY_FORMAT, MAGIC
+from epaxos.backup.file import END, FORMAT, MAGIC, RETAINED_FORMAT
 from epaxos.config import Config
 from epaxos.storage.identity import NEWEST_VERSION
 from tests.support.backups import back_up, configure, opened
@@ -34,7 +34,7 @@ async def test_a_file_with_a_right_checksum_is_not_trusted_beyond_that(configure
     await back_up(config := configure(1))
     body = (await trio.Path("backup").read_bytes()).rpartition(END)[0]
     for words, wrong in {
-        "has format": body.replace(MAGIC + bytes([FORMAT]), MAGIC + bytes([HISTORY_FORMAT + 1])),
+        "has format": body.replace(MAGIC + bytes([FORMAT]), MAGIC + bytes([RETAINED_FORMAT + 1])),
         "needs release": body.replace(VERSION % NEWEST_VERSION, VERSION % (NEWEST_VERSION + 1)),
         "no valid manifest": body.replace(b'"cluster_version"', b'"cluster_version '),
         "passes its end": body + struct.pack("<BI", 0, 1),
