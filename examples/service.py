@@ -1,12 +1,12 @@
-"""A replicated ledger as a web service: `SITE=CA uvicorn service:app --port 8001`, and so for VA and IR."""
+"""An event-sourced ledger as a web service: `SITE=CA uvicorn service:app --port 8001`, and so for VA and IR."""
 
 import asyncio
 import json
 import logging
 import os
 import sqlite3
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Annotated, Any
 
 from fastapi import Depends, FastAPI, HTTPException, Query, Request
@@ -17,6 +17,19 @@ import epaxos
 logging.basicConfig(level=logging.INFO)
 log = logging.getLogger("service")
 
+Event = dict[str, Any]
+REMEMBERED = 1_000  # a request may be repeated until its account has had this many further payments
+SCHEMA = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;  -- what a power cut takes is read again
+CREATE TABLE IF NOT EXISTS payments (account, version, amount, PRIMARY KEY (account, version));
+CREATE TABLE IF NOT EXISTS saved AS SELECT '' AS position;
+"""
+
+
+class StaleVersion(epaxos.Refused):
+    """The account has changed since the client has read it."""
+
 
 def booked(amount: int, version: int) -> int:
     """Return what a payment adds to its account, under this version of the ledger."""
@@ -24,104 +37,129 @@ def booked(amount: int, version: int) -> int:
 
 
 class Ledger(epaxos.VersionedMachine):
-    """A command is an account and an amount."""
+    """Decides on each payment. Its result is the event. The key of every command is its account."""
 
     machine_version = 1
 
     def __init__(self) -> None:
-        self.balances: dict[str, int] = {}
+        self.recent: dict[str, list[Event]] = {}
+        self.unsent: dict[str, list[Event]] = {}
+
+    def last(self, account: str) -> Event:
+        return self.recent[account][-1] if account in self.recent else {"version": 0, "balance": 0}
 
     def apply(self, command: bytes) -> bytes:
         try:
-            account, amount = json.loads(command)
-        except (ValueError, TypeError, RecursionError):
-            account = amount = None
-        if not isinstance(account, str) or type(amount) is not int or abs(amount) > 10**9:
-            raise epaxos.Refused("expected an account and a whole amount")
-        balance = self.balances.get(account, 0) + booked(amount, self.version_in_force)
-        if balance < 0:
-            raise epaxos.Refused("the account would be overdrawn")
-        self.balances[account] = balance
-        return str(balance).encode()
+            words = json.loads(command)
+        except (ValueError, RecursionError):
+            words = None
+        match words:
+            case ["pay", str(account), int(amount), str(request), int() | None as expected, str(site)]:
+                return json.dumps(self.pay(account, amount, request, expected, site), sort_keys=True).encode()
+            case ["sent", str(account), int(version)]:
+                if left := [each for each in self.unsent.pop(account, []) if each["version"] != version]:
+                    self.unsent[account] = left
+                return b""
+        raise epaxos.Refused("expected `pay` or `sent`")
+
+    def pay(self, account: str, amount: int, request: str, expected: int | None, site: str) -> Event:
+        recent, last = self.recent.get(account, []), self.last(account)
+        for event in recent:
+            if event["request"] == request:
+                return event  # a repeat gets the first result, and changes nothing
+        if expected not in (None, last["version"]):
+            raise StaleVersion(f"the account is at version {last['version']}")
+        amount = booked(amount, self.version_in_force)
+        if abs(amount) > 10**9 or last["balance"] + amount < 0:
+            raise epaxos.Refused("the account would be overdrawn, or the amount is too large")
+        event = {"account": account, "version": last["version"] + 1, "request": request, "site": site}
+        event |= {"amount": amount, "balance": last["balance"] + amount}
+        self.recent[account] = [*recent[-REMEMBERED:], event]
+        self.unsent.setdefault(account, []).append(event)
+        return event
 
     def save(self) -> Iterable[bytes]:
-        return [json.dumps(self.balances, sort_keys=True).encode()]
+        return [json.dumps([self.recent, self.unsent], sort_keys=True).encode()]
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        self.balances = json.loads(b"".join(chunks))
+        self.recent, self.unsent = json.loads(b"".join(chunks))
 
 
-async def project(replica: epaxos.Replica, db: sqlite3.Connection) -> None:
-    """Copy each payment of the log into SQLite, together with the position after it."""
-    db.execute("PRAGMA journal_mode = WAL")
-    db.execute("PRAGMA synchronous = NORMAL")  # what a power cut takes is read again
-    db.execute("CREATE TABLE IF NOT EXISTS payments (id PRIMARY KEY, account, amount)")
-    db.execute("CREATE INDEX IF NOT EXISTS by_account ON payments (account)")
-    db.execute("CREATE TABLE IF NOT EXISTS saved (position)")
-    insert = "INSERT OR IGNORE INTO payments VALUES (?, ?, ?)"
-    if not db.execute("SELECT * FROM saved").fetchall():  # a new file begins with the balances of the last snapshot
-        snapshot, copy = await replica.snapshot(), Ledger()
-        if snapshot.checkpoint:
-            copy.load(snapshot.chunks)
-        with db:
-            db.executemany(insert, ((f"opening {name}", name, amount) for name, amount in copy.balances.items()))
-            db.execute("INSERT INTO saved VALUES (?)", (snapshot.position,))
-    [(saved,)] = db.execute("SELECT * FROM saved")
-    entries = replica.log(after=saved)
-    while True:
-        try:
-            entry = await entries.poll(timeout_s=1)
-        except epaxos.LogTruncated as error:
-            if error.only_repeats:  # the file is from another site: some entries come again, and their ids drop them
-                entries = replica.log(after=error.first)
-                continue
-            app.state.gap = f"{error}. Replace this site's .db file with a copy of another site's, and restart"
-            log.error("the statements have stopped: %s", app.state.gap)
-            return
-        with db:
-            if entry is not None:
-                account, amount = json.loads(entry.payload)
-                db.execute(insert, (entry.id, account, booked(amount, entry.machine_version)))
-            # The position also passes checkpoints. So a copy of this file fits a site that has the newest snapshot.
-            db.execute("UPDATE saved SET position = ?", (entries.position,))
+async def pay(replica: epaxos.Replica, account: str, amount: int, request: str, expected: int | None = None) -> Event:
+    command = json.dumps(["pay", account, amount, request, expected, replica.name]).encode()
+    event: Event = json.loads(await replica.propose(command, writes=[account.encode()], retry_s=30))
+    return event
 
 
-class Backlog:
-    """The payments that the projection lacks. All handlers that wait share each look at the log."""
+class Projection:
+    """A copy of the events in SQLite."""
 
-    def __init__(self, replica: epaxos.Replica, db: sqlite3.Connection) -> None:
+    def __init__(self, replica: epaxos.Replica[Ledger], db: sqlite3.Connection) -> None:
+        db.executescript(SCHEMA)
         self._replica = replica
         self._db = db
-        self._looking = asyncio.Lock()
-        self._next_look: asyncio.Task[frozenset[str]] | None = None
+        self._grown = asyncio.Condition()
 
-    async def wait(self) -> None:
-        """Return once the projection has every payment that any site had acknowledged before the call."""
-        left = await self.ids()
-        while left:
-            left &= await self.ids()
+    async def run(self) -> None:
+        """Store each event of the log, together with the position after it."""
+        db = self._db
+        [(saved,)] = db.execute("SELECT position FROM saved")
+        entries = self._replica.log(after=saved)
+        while True:
+            try:
+                entry = await entries.poll(timeout_s=1)
+            except epaxos.LogTruncated as error:
+                if not error.first:  # the cluster was restored, and may lack the last events: begin again
+                    db.execute("DELETE FROM payments")
+                elif not error.only_repeats:
+                    log.error("the statements have stopped, and this site needs a new disk: %s", error)
+                    return
+                entry, entries = None, self._replica.log(after=error.first)
+            with db:
+                if entry is not None and entry.result:
+                    event = json.loads(entry.result)
+                    db.execute("INSERT OR IGNORE INTO payments VALUES (:account, :version, :amount)", event)
+                db.execute("UPDATE saved SET position = ?", (entries.position,))
+            async with self._grown:
+                self._grown.notify_all()
 
-    async def ids(self) -> frozenset[str]:
-        """Return what the next look finds. A look that has begun may miss the caller's payment."""
-        if self._next_look is None:
-            self._next_look = asyncio.create_task(self._look())
-        return await asyncio.shield(self._next_look)  # one caller's timeout must not cancel it for the others
+    async def statement(self, account: str) -> list[int]:
+        """Return the amounts of all payments that any site has acknowledged. Raises TimeoutError."""
+        last = await self._replica.read(lambda ledger: ledger.last(account), reads=[account.encode()], retry_s=30)
+        query = "SELECT amount FROM payments WHERE account = ? AND version <= ? ORDER BY version"
+        async with asyncio.timeout(5), self._grown:
+            while len(rows := self._db.execute(query, (account, last["version"])).fetchall()) < last["version"]:
+                await self._grown.wait()
+        return [amount for (amount,) in rows]
 
-    async def _look(self) -> frozenset[str]:
-        async with self._looking:
-            await asyncio.sleep(0.005)  # the projection gets on, and more callers join
-            self._next_look = None
-            (saved,) = self._db.execute("SELECT position FROM saved").fetchone() or ("",)
-            return frozenset([entry.id async for entry in self._replica.log(after=saved, follow=False)])
+
+async def send_receipts(replica: epaxos.Replica[Ledger], send: Callable[[Event], Awaitable[None]]) -> None:
+    """Send the receipt of each payment that this site has taken, at least once."""
+
+    def due(ledger: Ledger) -> list[Event]:
+        return [each for events in ledger.unsent.values() for each in events if each["site"] == replica.name]
+
+    while True:
+        with suppress(epaxos.Rejected, epaxos.Unknown, OSError):  # the receipt stays due
+            for event in await replica.read(due, stale=True):
+                await send(event)
+                command = json.dumps(["sent", event["account"], event["version"]]).encode()
+                await replica.propose(command, writes=[event["account"].encode()], retry_s=3600)
+        await asyncio.sleep(0.1)
+
+
+async def mail(event: Event) -> None:
+    log.info("receipt %(version)s of %(account)s: %(amount)s", event)
 
 
 async def run_replica() -> None:
-    site, config = os.environ["SITE"], epaxos.Config.load("cluster.toml")
-    with closing(sqlite3.connect(f"{site}.db")) as app.state.db:
-        async with epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log) as replica:
-            app.state.replica, app.state.backlog = replica, Backlog(replica, app.state.db)
-            await project(replica, app.state.db)
-            await replica.serve_forever()
+    site, config = os.environ["SITE"], epaxos.Config.load("cluster.toml", ['limits.log_bytes="all"'])
+    with closing(sqlite3.connect(f"{site}.db")) as db:
+        opening = epaxos.open_replica(config, site, Ledger, data=site, admin=True, log=log)
+        async with opening as replica, asyncio.TaskGroup() as tasks:
+            app.state.replica, app.state.projection = replica, Projection(replica, db)
+            tasks.create_task(app.state.projection.run())
+            await send_receipts(replica, mail)
 
 
 def end_on_failure(task: asyncio.Task[None]) -> None:
@@ -132,7 +170,7 @@ def end_on_failure(task: asyncio.Task[None]) -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    app.state.replica = app.state.gap = None
+    app.state.replica = None
     running = asyncio.create_task(run_replica())  # on an empty disk, the replica opens only once it is promoted
     running.add_done_callback(end_on_failure)
     yield
@@ -149,38 +187,30 @@ app = FastAPI(lifespan=lifespan, dependencies=[Depends(require_replica)])
 
 
 @app.post("/accounts/{account}")
-async def pay(account: str, amount: Annotated[int, Query(ge=-(10**9), le=10**9)]) -> int:
-    command = json.dumps([account, amount]).encode()
-    return int(await app.state.replica.propose(command, writes=[account.encode()], retry_s=30))
+async def post_payment(
+    account: str, amount: int, request: Annotated[str, Query(max_length=64)], expected: int | None = None
+) -> Event:
+    return await pay(app.state.replica, account, amount, request, expected)
 
 
 @app.get("/accounts/{account}")
-async def balance(account: str) -> int:
+async def get_last_event(account: str) -> Event:
     replica: epaxos.Replica[Ledger] = app.state.replica
-    return await replica.read(lambda ledger: ledger.balances.get(account, 0), reads=[account.encode()], retry_s=30)
+    return await replica.read(lambda ledger: ledger.last(account), reads=[account.encode()], retry_s=30)
 
 
 @app.get("/accounts/{account}/statement")
-async def statement(account: str) -> Any:
-    if app.state.gap:
-        raise HTTPException(503, app.state.gap)
+async def get_statement(account: str) -> list[int]:
+    projection: Projection = app.state.projection
     try:
-        await asyncio.wait_for(app.state.backlog.wait(), 5)
+        return await projection.statement(account)
     except TimeoutError:
-        raise HTTPException(503, "the statements lag, or this site reaches no quorum") from None
-    query = "SELECT amount FROM payments WHERE account = ? ORDER BY rowid"
-    return [amount for (amount,) in app.state.db.execute(query, (account,))]
-
-
-@app.get("/lag")
-async def lag() -> int:
-    """Return the number of payments that this site's statements lack."""
-    return len(await app.state.backlog.ids())
+        raise HTTPException(503, "the statements lag") from None
 
 
 @app.exception_handler(epaxos.EpaxosError)
 async def failed(request: Request, error: epaxos.EpaxosError) -> JSONResponse:
-    """409: refused by the ledger. 503: not applied, so try again. 504: perhaps applied."""
-    codes = {epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.LogTruncated: 503, epaxos.Unknown: 504}
+    """412: read again. 409: refused by the ledger. 503 and 504: send the same request again."""
+    codes = {StaleVersion: 412, epaxos.Refused: 409, epaxos.Rejected: 503, epaxos.Unknown: 504}
     code = next((code for kind, code in codes.items() if isinstance(error, kind)), 500)
     return JSONResponse({"detail": str(error)}, code)

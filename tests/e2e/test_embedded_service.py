@@ -1,21 +1,20 @@
 """The replicated object of the manual, and the web service around it, as real processes."""
 
+import itertools
 import json
 import shutil
 import signal
-import sqlite3
 import subprocess
 import sys
 import urllib.error
 import urllib.request
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from urllib.parse import urljoin
 
 import pytest
 import trio
 
 from epaxos.bench.harness.ports import free_ports
-from epaxos.engine.apply.log_position import Position
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import blocks
 from tests.support.processes import epaxos, running
@@ -59,12 +58,16 @@ class Service:
         self.folder, self.stack, self.monkeypatch = folder, stack, monkeypatch
         self.ports, self.programs = dict(zip(SITES, free_ports(3), strict=True)), {}
         self.blocks = blocks(page)
+        self.requests = itertools.count()
 
-    async def start(self, *sites):
+    async def launch(self, *sites):
         for site in sites:
             self.monkeypatch.setenv("SITE", site)
             words = ("-m", "uvicorn", "service:app", "--no-access-log", "--port", str(self.ports[site]))
             self.programs[site] = await self.stack.enter_async_context(running(self.folder, *words))
+
+    async def start(self, *sites):
+        await self.launch(*sites)
         for site in sites:
             await self.until(site, "nobody/statement", lambda answer: answer is not None)
 
@@ -73,7 +76,12 @@ class Service:
         await self.programs[site].process.wait()
 
     async def ask(self, site, path):
-        """Return the answer, or the code of an error as a text. Return None if the site is down or starting."""
+        """Return the answer, or the code of an error as a text. Return None if the site is down or starting.
+
+        Of an event, return its balance. A payment gets a new request id unless it has one.
+        """
+        if "?" in path and "request=" not in path:
+            path += f"&request={next(self.requests)}"
 
         def send():
             url, method = (
@@ -82,7 +90,8 @@ class Service:
             )
             try:
                 with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=WITHIN_S) as response:
-                    return json.load(response)
+                    answer = json.load(response)
+                    return answer["balance"] if isinstance(answer, dict) else answer
             except urllib.error.HTTPError as error:
                 with error:
                     return None if b"is starting" in error.read() else str(error.code)
@@ -162,7 +171,6 @@ async def test_the_next_statement_has_each_payment_under_traffic_at_all_sites(se
     async with trio.open_nursery() as nursery:
         for number in range(12):
             nursery.start_soon(customer, SITES[number % 3], f"customer{number}")
-    await service.until("CA", "../lag", lambda lag: lag == 0)
 
 
 @pytest.mark.trio
@@ -187,7 +195,7 @@ async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_health(servi
 async def test_a_site_that_waits_for_its_promotion_answers_503_and_ends_at_sigterm(service, folder):
     def status():
         try:
-            urllib.request.urlopen(f"http://127.0.0.1:{service.ports['VA']}/lag", timeout=WITHIN_S).close()
+            urllib.request.urlopen(f"http://127.0.0.1:{service.ports['VA']}/accounts/alice", timeout=WITHIN_S).close()
         except urllib.error.HTTPError as error:
             with error:
                 return error.code
@@ -207,34 +215,52 @@ async def test_a_site_that_waits_for_its_promotion_answers_503_and_ends_at_sigte
             assert await site.process.wait() in (0, -signal.SIGTERM)
 
 
-def saved_checkpoint(file):
-    with closing(sqlite3.connect(file)) as db:
-        [(text,)] = db.execute("SELECT position FROM saved")
-    return Position.parse(text).checkpoint
-
-
+@pytest.mark.slow
 @pytest.mark.trio
-async def test_a_site_that_returns_by_a_snapshot_tells_of_its_gap_and_takes_a_copy(service, folder):
+async def test_the_service_keeps_its_events_through_kills_new_disks_and_a_restore(service, folder):
     config, account = folder / "cluster.toml", "a" * 4000
-    config.write_text(config.read_text() + "[limits]\ncheckpoint_bytes = 65536\nlog_bytes = 200000\naway_bytes = 0\n")
+    config.write_text(config.read_text() + "[limits]\ncheckpoint_bytes = 65536\n")
+    amounts = []
+
+    async def pay(site):
+        for _ in range(6):
+            amounts.append(len(amounts) + 1)
+            path = f"{account}?amount={amounts[-1]}&request=r{amounts[-1]}"
+            assert await service.ask(site, path) == await service.ask("VA", path) == sum(amounts)
+            assert await service.ask(site, f"{account}?amount=1&expected=0") == "412"
+
+    async def succeeds(*words):
+        done = await epaxos(folder, *words)
+        assert done.code == 0, done.err
+        return done.out
+
+    def erase(site, *, projection):
+        shutil.rmtree(folder / site)
+        for file in folder.glob(f"{site}.db*") if projection else ():
+            file.unlink()
+
     await service.start(*SITES)
-    await service.ask("CA", f"{account}?amount=1")
-    await service.all_state(account, [1])
-    await service.kill("CA")
-    for _ in range(150):
-        await service.ask("VA", f"{account}?amount=1")
-    await service.start("CA")
-    await service.until("CA", f"{account}/statement", lambda answer: answer == "503")
-    await service.until("CA", account, lambda balance: balance == 151)
-    # The snapshot that CA has fetched may be of a checkpoint after the last payment.
-    (status,) = json.loads((await epaxos(folder, "status", "--at", "CA", "--json")).out)
-    fetched = status["checkpoints"]["compacted"]
-    await service.until("VA", "nobody/statement", lambda _: saved_checkpoint(folder / "VA.db") >= fetched)
-    await service.kill("CA")
-    for file in folder.glob("CA.db*"):
-        file.unlink()
-    with closing(sqlite3.connect(folder / "VA.db")) as theirs, closing(sqlite3.connect(folder / "CA.db")) as own:
-        theirs.backup(own)
-    await service.start("CA")
-    await service.ask("CA", f"{account}?amount=1")
-    await service.all_state(account, [1] * 152)
+    await pay("CA")
+    for site in SITES:
+        await service.kill(site)
+    await service.start(*SITES)
+    for site in SITES:
+        await service.kill(site)
+        erase(site, projection=site == "IR")
+        await service.launch(site)
+        await succeeds("members", "replace", site)
+        await service.until(site, "nobody", lambda answer: answer is not None)
+        await pay(site)
+    await succeeds("backup", str(folder / "shop.backup"))
+    assert await service.ask("CA", f"{account}?amount=1000") == sum(amounts) + 1000
+    await service.all_state(account, [*amounts, 1000])
+
+    for site in SITES:
+        await service.kill(site)
+        erase(site, projection=site == "IR")
+    config.write_text(
+        await succeeds("restore", str(folder / "shop.backup"), "--as", "CA", "--data", str(folder / "CA"))
+    )
+    await service.start(*SITES)
+    await pay("IR")
+    await service.all_state(account, amounts)

@@ -21,7 +21,8 @@ def ledger(rng: Random) -> Made:
 
 def payments(rng: Random) -> Made:
     account = rng.choice(("alice", "bob", "eve"))
-    return json.dumps([account, rng.randrange(-5, 9)]).encode(), [], [account.encode()]
+    payment = ["pay", account, rng.randrange(-5, 9), f"r{rng.randrange(30)}", rng.choice((None, None, 1)), "CA"]
+    return json.dumps(rng.choice((payment, payment, ["sent", account, 1]))).encode(), [], [account.encode()]
 
 
 def jobs(rng: Random) -> Made:
@@ -37,6 +38,11 @@ def settings(rng: Random) -> Made:
 def balance(rng):
     account = rng.choice(("alice", "bob", "eve"))
     return lambda ledger: ledger.balances.get(account, 0), [account.encode()]
+
+
+def last_event(rng):
+    account = rng.choice(("alice", "bob", "eve"))
+    return lambda ledger: ledger.last(account), [account.encode()]
 
 
 def amount(rng):
@@ -57,7 +63,7 @@ def setting(rng):
     ("module", "name", "commands", "reads"),
     [
         ("ledger", "Ledger", ledger, balance),
-        ("service", "Ledger", payments, balance),
+        ("service", "Ledger", payments, last_event),
         ("stock", "Stock", ledger, amount),
         ("jobs", "Jobs", jobs, counts),
         ("settings", "Settings", settings, setting),
@@ -69,6 +75,13 @@ def test_the_example_machine_passes_the_machine_check(module, name, commands, re
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)  # the service calls it when it is imported
     report = check_machine(getattr(importlib.import_module(module), name), commands, reads=reads)
     assert report.hash_seeds == 2 and (report.pairs > 100 or module == "jobs")
+
+
+@pytest.mark.thorough
+def test_the_test_of_the_service_passes(repository, monkeypatch):
+    monkeypatch.syspath_prepend(str(repository / "examples"))
+    monkeypatch.setattr("logging.basicConfig", lambda **_: None)
+    importlib.import_module("test_service").test_each_payment_is_booked_and_mailed_once()
 
 
 def test_two_jobs_of_one_name_are_two_jobs(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
