@@ -7,10 +7,10 @@ from typing import Final, Protocol as Interface, cast
 
 import trio
 
-from epaxos.embedding.facts import other_voters, pausing
 from epaxos.errors import EpaxosError, Rejected
 from epaxos.machines.source import SOURCE_SINCE
 from epaxos.replica import Replica
+from epaxos.shell.deploys.facts import other_voters, pausing
 from epaxos.sqlite.revisions import Revision
 
 STOP_S: Final = 10.0

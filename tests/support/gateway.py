@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
 import hiredis
@@ -99,7 +99,9 @@ class Site:
 async def serve_fake(listeners: Any, *, until: Any = trio.sleep_forever, password: bytes | None = None) -> None:
     """Let the gateway of a `FakeReplica` answer on real listeners, and drain it when `until` returns."""
     gateway = Gateway(FakeReplica(), LIMITS, password=password, port=listeners[0].socket.getsockname()[1])
-    async with trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+        for listener in listeners:
+            await stack.enter_async_context(listener)
         nursery.start_soon(gateway.run)
         await gateway.accept(listeners, gateway.serve, until)
         nursery.cancel_scope.cancel()

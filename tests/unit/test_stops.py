@@ -28,8 +28,6 @@ unparse: Final = cache(ast.unparse)
 INPUT_FILES: Final = ("epaxos.backup", "epaxos.config", "epaxos.topology")
 REQUESTS: Final = ("epaxos.membership.changes", "epaxos.membership.lease_change", "epaxos.membership.plan")
 """Their errors go to the operator who asked for a change."""
-DEPLOYS: Final = "epaxos.embedding.restart"
-"""Its refusal is for operators too. The other errors of objects name what to change in the class."""
 
 FATAL: Final = (ConfigError, InvariantBroken, MachineError, StorageError)
 
@@ -117,7 +115,7 @@ def texts_of_errors() -> Iterator[str]:
 
     Those of `cluster.toml`, a matrix and a backup are left out: each names the place, and what is allowed there.
     """
-    for name in reached("epaxos.cli.replica").difference(REQUESTS) | {DEPLOYS}:
+    for name in reached("epaxos.cli.replica").difference(REQUESTS):
         module = importlib.import_module(name)
         for each in nodes(module):
             if isinstance(each, ast.Call) and isinstance(each.func, ast.Name) and not name.startswith(INPUT_FILES):

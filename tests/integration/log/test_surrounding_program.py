@@ -12,9 +12,10 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from unittest.mock import AsyncMock, MagicMock, patch
+from itertools import product
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -23,10 +24,11 @@ import trio.testing
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.embedding.admin_port import serve_admin
+from epaxos.machines.interface import PlainLog
 from epaxos.net.tcp import TcpNetwork
 from epaxos.observe.outlet import Outlet
 from epaxos.runtime import system, threads
-from epaxos.runtime.nursery import bare_nursery
+from epaxos.shell.driver import Driver
 from epaxos.shell.health.watchdog import Watchdog
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S
@@ -284,26 +286,35 @@ def test_fatal_error_is_logged_while_the_block_still_runs(alone, caplog):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("kind", [epaxos.StateFetched, epaxos.StorageError, MemoryError])
-@pytest.mark.parametrize("where", ["start", "block", "replica"])
+@pytest.mark.parametrize(
+    ("kind", "where"),
+    [
+        *product([epaxos.StorageError, MemoryError], ["start", "block", "replica"]),
+        *product([epaxos.StateFetched], ["block", "replica"]),  # a start that has fetched begins again
+    ],
+)
 async def test_replica_failed_is_logged_only_for_a_running_replica(alone, caplog, monkeypatch, kind, where):
     async def fail(at):
         if at == where:
             raise kind
 
-    @asynccontextmanager
-    async def running(*_):
+    async def each_second(driver):
+        await has_begun.wait()
+        await fail("replica")
+
+    async def replay(driver, fetch_from, replay=Driver.replay):
         await fail("start")
-        async with bare_nursery() as nursery:
-            nursery.start_soon(fail, "replica")
-            yield MagicMock(_retries=AsyncMock(), dispatcher=MagicMock(drain_front_ends=AsyncMock()))
+        await replay(driver, fetch_from)
 
     async def program():
-        async with alone(epaxos.VersionedMachine, log=logging.getLogger("program")):
+        async with alone(PlainLog(), log=logging.getLogger("program")):
+            has_begun.set()
             await fail("block")
             await trio.sleep_forever()
 
-    monkeypatch.setattr("epaxos.embedding.opening._running", running)
+    has_begun = trio.Event()
+    monkeypatch.setattr("epaxos.shell.incarnation._each_second", each_second)
+    monkeypatch.setattr(Driver, "replay", replay)
     with pytest.raises(kind):
         await program()
     assert ("replica_failed" in caplog.text) == (where == "replica")

@@ -9,7 +9,6 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from epaxos.embedding.facts import FETCH_S, RECONNECT_S, facts_of
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot import write_pace
 from epaxos.engine.snapshot.store import Snapshots
@@ -18,6 +17,7 @@ from epaxos.messages import MAX_PART_BYTES
 from epaxos.objects import caller
 from epaxos.objects.releases import stages
 from epaxos.objects.releases.revisions import Revisions
+from epaxos.shell.deploys.facts import FETCH_S, RECONNECT_S, facts_of
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import SYNC_US, until
 from tests.support.deploys import FAR_US, DearShop, Shop, loading_for, open_shop

@@ -13,9 +13,10 @@ import trio
 import epaxos
 from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
-from epaxos.embedding.restart import during_incarnation
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
+from epaxos.kv.server.open_files import OWN_FILES
+from epaxos.peers.links import MAX_STRANGERS
 from epaxos.runtime import system
 from epaxos.shell.health import heap, memory_limit
 from epaxos.testing.virtual.cluster import open_cluster
@@ -127,20 +128,11 @@ async def test_the_client_that_holds_most_is_closed_at_the_memory_limit(
         serving.cancel_scope.cancel()
 
 
-async def test_a_client_and_the_program_never_share_a_connection_id(autojump_clock, cluster_text) -> None:
+@each_way
+async def test_a_client_and_the_program_never_share_a_connection_id(autojump_clock, served) -> None:
     """Commands of one id wait for each other."""
-    async with (
-        open_cluster(small(cluster_text(1)), Kv) as cluster,
-        epaxos.open_replica(machine=Kv, **place(cluster, "CA")) as replica,
-    ):
-        ids = []
-
-        async def draw(dispatcher):
-            ids.extend(dispatcher.new_connection_id() for _ in range(100))
-
-        await draw(replica.dispatcher)
-        await during_incarnation(replica.dispatcher, draw)
-        assert len(set(ids)) == 200
+    replicas = served.cluster.replicas["CA"], served.gateways["CA"].replica
+    assert len({each.dispatcher.new_connection_id() for each in replicas for _ in range(100)}) == 200
 
 
 @each_way
@@ -252,8 +244,8 @@ async def test_the_status_counts_the_clients_of_all_ports_that_serve(autojump_cl
         assert "clients" not in replica.status()
 
 
-@pytest.mark.parametrize("files_max", [1 << 20, 400, 10])
-async def test_the_limit_on_open_files_is_raised_for_the_clients(
+@pytest.mark.parametrize("files_max", [1 << 20, 400])
+async def test_the_limit_on_open_files_is_raised_for_the_clients_and_bounds_them(
     autojump_clock, cluster_text, nursery, monkeypatch, files_max
 ) -> None:
     asked = []
@@ -270,4 +262,34 @@ async def test_the_limit_on_open_files_is_raised_for_the_clients(
         await cluster.start()
         nursery.start_soon(partial(serve_clients, cluster.replicas["CA"], [listener], limits=limits))
         await expect(connect_to(listener), "set a 1", replies=b"+OK\r\n")
+        most = cluster.replicas["CA"].status()["clients"]["max"]
     assert max(asked, default=0) > limits.connections
+    assert most == min(limits.connections, files_max - OWN_FILES - MAX_STRANGERS)
+
+
+async def test_serve_clients_refuses_a_limit_on_open_files_that_leaves_no_room(
+    autojump_clock, cluster_text, monkeypatch
+) -> None:
+    monkeypatch.setattr(system, "allow_files", lambda wanted: 10)
+    config = Config.parse(cluster_text(1))
+    listener = Listener(config.replica("CA").client)
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        with pytest.raises(epaxos.ConfigError, match="raise the limit"):
+            await serve_clients(cluster.replicas["CA"], [listener], limits=config.limits)
+    assert not listener.calls.statistics().open_receive_channels
+
+
+async def test_an_error_of_a_program_s_listener_ends_its_port_and_not_the_replica(autojump_clock, cluster_text) -> None:
+    async def accept():
+        raise OSError("the program's listener has failed")
+
+    config = Config.parse(cluster_text(1))
+    listener = Listener(config.replica("CA").client)
+    listener.accept = accept
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        with pytest.raises(ExceptionGroup) as raised:
+            await serve_clients(cluster.replicas["CA"], [listener], limits=config.limits)
+        assert raised.group_contains(OSError, match="listener has failed")
+        await cluster.replicas["CA"].barrier()
