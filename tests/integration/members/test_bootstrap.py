@@ -65,6 +65,8 @@ async def test_status_and_call_name_the_missing_voter(autojump_clock, idle, retr
         await idle.replicas["CA"].propose(b"x", retry_s=retry_s)
     assert f"CA has not reached IR at {idle.config.replica('IR').peer}. To begin without" in reason(idle, "CA")
     assert reason(idle, "CA") in str(rejected.value)
+    with pytest.raises(epaxos.Rejected, match="CA has not reached IR"):
+        await idle.replicas["CA"].read(lambda machine: None, reads=[b"k"], retry_s=retry_s)
     assert ids(idle) == {""}
     statuses = [replica.status() for replica in idle.replicas.values()]
     assert not [*broken_links(statuses[0], statuses)], "CA does reach VA"

@@ -11,7 +11,8 @@ from epaxos.peers.bootstrap import Bootstrap
 from epaxos.peers.hello import Hello
 
 
-def _older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
+def older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
+    """Return a `Bootstrap` that waits for no voter."""
     bootstrap = Bootstrap(me, names, *more)
     if names and not bootstrap.cluster_id:
         bootstrap.cluster_id = me.cluster
@@ -22,5 +23,5 @@ def _older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
 @contextmanager
 def older_bootstrap() -> Iterator[None]:
     """A replica that starts in this block on an empty directory links at once, and has the cluster's name as its id."""
-    with patch("epaxos.peers.rollback_check.Bootstrap", _older):
+    with patch("epaxos.peers.rollback_check.Bootstrap", older):
         yield

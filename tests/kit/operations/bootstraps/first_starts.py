@@ -70,12 +70,12 @@ async def crash(sites: Sites) -> None:
 
 
 async def crash_during_the_agreement(sites: Sites) -> None:
-    """Start all sites, and cut the power of one as soon as some voter has stored the cluster's id."""
+    """Start all sites, and cut the power of one that lags as soon as some voter has stored the cluster's id."""
     _start_the_rest(sites)
     with trio.move_on_after(2):
         while not any(host.has_met for host in sites.voters):  # noqa: ASYNC110  # a file has no event for it
             await trio.sleep(0.01)
-    sites.kill(victim := sites.victim(sites.voters))
+    sites.kill(victim := sites.victim([host for host in sites.voters if not host.has_met] or sites.voters))
     await sites.stop(victim)
 
 
@@ -99,9 +99,11 @@ async def write(sites: Sites) -> None:
 
 
 async def empty(sites: Sites) -> None:
-    """Start some voters on empty directories. Those that run come first, and the others may stay down."""
+    """Start some voters on empty directories. Those that run come first. Sometimes all other sites are down."""
     hosts = sorted(sites.rng.sample(sites.voters, len(sites.voters)), key=lambda host: not host.is_running)
     del hosts[sites.rng.choice([1, 1, len(hosts) // 2 + 1, len(hosts) - 1, len(hosts)]) :]
+    if sites.rng.random() < 0.5:
+        await sites.stop(*sites.hosts)
     await _empty(sites, hosts)
 
 
@@ -121,10 +123,12 @@ STEPS: Final[dict[str, tuple[int, Callable[[Sites], Awaitable[None]]]]] = {
     "crash during the agreement": (3, crash_during_the_agreement),
     "block a link": (1, block_a_link),
     "heal": (1, heal),
-    "write": (4, write),
-    "empty": (4, empty),
+    "write": (2, write),
+    "empty": (2, empty),
 }
 """The weight and the function of each kind of step."""
+CHAINS: Final = {"start all": "write", "crash during the agreement": "write", "write": "empty", "empty": "write"}
+"""What tends to follow a step."""
 
 
 async def play(sites: Sites, steps: list[str]) -> None:
@@ -137,8 +141,9 @@ async def play(sites: Sites, steps: list[str]) -> None:
     kinds = [*STEPS] if rng.random() < 0.6 else [kind for kind in STEPS if kind != "empty"]
     sites.tell(f"-- bootstrap {len(sites.voters)} voters with {sites.protocol}")
     with slow_identities(sites):
-        for kind in rng.choices(kinds, [STEPS[kind][0] for kind in kinds], k=rng.randint(3, 10)):
-            steps.append(kind)
+        kind = ""
+        for usual in rng.choices(kinds, [STEPS[each][0] for each in kinds], k=rng.randint(3, 10)):
+            steps.append(kind := CHAINS[kind] if CHAINS.get(kind) in kinds and rng.random() < 0.6 else usual)
             sites.tell(f"-- {kind}")
             await STEPS[kind][1](sites)
             await trio.sleep(rng.choice([0, 0.05, 0.3, 1]) * rng.random())
