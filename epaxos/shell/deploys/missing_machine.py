@@ -100,7 +100,7 @@ def _was_plain_log(mounted: Mounted) -> bool:
         if manifest is None or not manifest.commands or mounted.owner.joined or store.get(CUT) is not None:
             return False
         records = ExecutedLog(store, lambda *_: None, 1).records(1)
-        has_results = any(any(notes.checksums) for _, notes in records)
+        has_results = any(any((*notes.checksums, *notes.older_checksums)) for _, notes in records)
         return not (has_results or _has_executed_after(store, manifest.positions[-1].sccs))
     return False
 

@@ -19,6 +19,7 @@ from epaxos.engine.epochs.position import pack_switch
 from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.machines.interface import SNAPSHOT_VERSIONS, DescribedMachine, StandIn, VersionedMachine
 from epaxos.machines.opaque import OpaqueMachine
+from epaxos.machines.rerun import VARIABLE
 from epaxos.observe.log import Log
 from epaxos.peers.rollback_check import RollbackCheck
 from epaxos.peers.roster import Peer
@@ -27,8 +28,6 @@ from epaxos.runtime.clock import next_tick, now_us
 LOOK_S: Final = 1.0
 SWITCH_US: Final = 2_000_000
 """The deadline of a proposed switch. After it the switch is proposed again, which is harmless if both execute."""
-ALARM_S: Final = 600.0
-"""If the replay of a `VersionedMachine` gave other results than before, the status reports a defect for this long."""
 
 
 class Rollout:
@@ -47,8 +46,6 @@ class Rollout:
         self._again_us = 0
         self._linking_s = math.inf
         """The trio time since which peers have been able to connect: the end of the replay, or of a restore."""
-        self._alarm = ""
-        self._alarm_until_s = 0.0
 
     @property
     def _is_due(self) -> bool:
@@ -131,18 +128,8 @@ class Rollout:
         if (formats := self._engine.snapshots.formats).warning and formats.expected is None:
             self._log.event("snapshot_newer", formats.warning)
         if differing := self._applied.differing:
-            text = (
-                f"{type(self._machine).__name__}.apply gave other results at this start than before, first for "
-                f"{differing}. The replica serves, with the state that this code gives. If you meant that, or have "
-                "just gone back, do nothing. If not, start the previous code now, and make the change in a "
-                "VersionedMachine with a higher `machine_version`. If no code has changed, `check_machine` may show why"
-            )
+            text = f"as {VARIABLE} allows, `apply` has given other results than before, first for {differing}"
             self._log.event("code_differs", text)
-            # Only a `VersionedMachine` raises the alarm. An unversioned one may have given other results at every
-            # start.
-            if isinstance(self._machine, VersionedMachine):
-                self._alarm = text
-                self._alarm_until_s = trio.current_time() + ALARM_S
         in_force = self._applied.sessions.machine_version
         while isinstance(self._machine, VersionedMachine):
             self.look()
@@ -151,13 +138,9 @@ class Rollout:
                 self._log.event("version_switched", f"machine_version {in_force} is in force")
 
     @property
-    def _is_alarmed(self) -> bool:
-        return trio.current_time() < self._alarm_until_s
-
-    @property
     def defects(self) -> list[str]:
         """The texts that this deploy adds to `code_defects` in the status."""
-        found = [self._alarm] if self._is_alarmed else []
+        found = []
         if (formats := self._engine.snapshots.formats).is_unconverted:
             found.append(formats.warning)
         if self._is_due:
@@ -173,4 +156,4 @@ class Rollout:
     def status(self) -> dict[str, Any]:
         """Return the fields for the status."""
         awaited = self._late() if self._is_due else []
-        return {"own_machine_version": self._own, "switch_awaits": awaited, "replay_differs": self._is_alarmed}
+        return {"own_machine_version": self._own, "switch_awaits": awaited}

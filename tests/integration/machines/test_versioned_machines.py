@@ -1,4 +1,4 @@
-"""The deploy of a second version of a byte machine: the switch, what it shows, and a forgotten version."""
+"""The deploy of a second version of a byte machine: the switch, and what it shows."""
 
 import io
 import json
@@ -8,10 +8,8 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.apply.results import REPORTED
-from epaxos.observe.health import Health, why_needed
+from epaxos.observe.health import Health
 from epaxos.shell.deploys.rollout import LOOK_S
-from epaxos.storage.damage import is_corrupt
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
@@ -138,46 +136,6 @@ async def test_a_new_disk_gets_the_version_with_the_snapshot(autojump_clock, clu
         await cluster.replicas["CA"].replace_member("IR")
         await until(lambda: "IR" in cluster.replicas)
         assert await pay(cluster.replicas["IR"]) == 18
-
-
-@pytest.mark.trio
-async def test_a_forgotten_version_is_reported_once_and_refuses_no_start(autojump_clock, cluster_text):
-    async with running(small(cluster_text(1)), Released) as cluster:
-        await pay(cluster.replicas["CA"], 70)
-        entry = await anext(cluster.replicas["CA"].log())
-        await deploy(cluster, Forgetful, "CA")
-        await until(lambda: cluster.events("CA", "code_differs"))
-        assert entry.id in Health.of(statuses(cluster)).faults["CA"]
-        await deploy(cluster, Forgetful, "CA")
-        await trio.sleep(2)
-        assert len(cluster.events("CA", "code_differs")) == 1
-        await deploy(cluster, Released, "CA")
-        assert await cluster.replicas["CA"].read(b"?") == b"70"
-
-
-@pytest.mark.trio
-async def test_a_damaged_record_of_that_report_is_written_again(autojump_clock, cluster_text):
-    async with running(small(cluster_text(1)), Released) as cluster:
-        await pay(cluster.replicas["CA"], 70)
-        await anext(cluster.replicas["CA"].log())
-        await deploy(cluster, Forgetful, "CA")
-        await pay(cluster.replicas["CA"], 0)
-        cluster.disks["CA"]._disk.damage(REPORTED)
-        await deploy(cluster, Released, "CA")
-        await pay(cluster.replicas["CA"], 0)
-        assert not is_corrupt(cluster.disks["CA"]._disk, REPORTED)
-
-
-@pytest.mark.trio
-async def test_a_forgotten_version_stops_a_rolling_restart_but_not_the_way_back(autojump_clock, cluster_text):
-    async with running(small(cluster_text(3)), Released) as cluster:
-        await pay(cluster.replicas["CA"], 70)
-        await anext(cluster.replicas["CA"].log())
-        await deploy(cluster, Forgetful, "CA")
-        await until(lambda: cluster.events("CA", "code_differs") and not why_needed(statuses(cluster), ["CA"]))
-        assert "the replay at CA gave other results" in why_needed(statuses(cluster), ["VA"])
-        await deploy(cluster, Forgetful, "CA")
-        await until(lambda: not why_needed(statuses(cluster), ["VA"]))
 
 
 @pytest.mark.trio

@@ -99,11 +99,8 @@ class _Watched(OpaqueMachine):
     def _apply(self, commands: Sequence[bytes], queries: bytes) -> list[bytes]:
         replies, refused = list[bytes](), list[int]()
         for at, command in enumerate(commands):
-            checksum = self.checksum
             replies.append(self._check(command))
-            if queries[at]:  # it was run as a write, so that an exception in it is a fault
-                self.checksum = checksum
-            else:
+            if not queries[at]:  # a query was run as a write too, so that an exception in it is a fault
                 refused += [at] * len(self.refused)
         self.refused = refused
         return replies

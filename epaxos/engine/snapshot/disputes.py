@@ -1,0 +1,108 @@
+"""The one rule for replicas that differ: reject commands while both the state and the results are disputed.
+
+States may differ only in their bytes, as with `pickle`. Results may differ harmlessly, as with a clock in a reply. If
+both differ, the replicas give different answers from different data, and nothing tells which of them is right.
+
+So each voter announces the sum of its results' checksums from one checkpoint to the next (`apply/results.py`). A
+replica is *in doubt* once its snapshot is disputed (`agreement.py`) by a voter whose sum has differed too. It stays so,
+also after a restart, until a majority has its state, or an operator has reset the states that differ.
+
+A machine without `save` has no hash of its state. The total of all its results stands in for that.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from epaxos.engine.apply.results import Results
+from epaxos.engine.epochs.history import EpochLog
+from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.snapshot.agreement import Agreement
+from epaxos.engine.snapshot.checks import Comparison
+from epaxos.engine.snapshot.copies import NUMBERS_MAX, SnapshotCopies
+from epaxos.engine.snapshot.store import Snapshots
+from epaxos.ids import Lane, PeerId
+from epaxos.messages import MAX_U64, Kept, Summed
+
+NO_SUM: Final = MAX_U64
+_OF_STATES: Final = (
+    "its state and its results differ from a voter's, and no majority agrees with it. Start any voter that is down. "
+    "Otherwise remove the cause, and run `epaxos reset-state --force` at the voters that you distrust"
+)
+_OF_RESULTS: Final = (
+    "its results differ from a voter's, and no majority agrees with it. Start any voter that is down. Otherwise "
+    "correct `apply` or the keys of its commands, and restart this replica, on a new database if it has one"
+)
+
+
+class Disputes:
+    """Compares the sums of the voters with this replica's, and says whether it is in doubt."""
+
+    def __init__(self, epoch_log: EpochLog, peers: Peers, agreement: Agreement, snapshots: Snapshots) -> None:
+        self._epoch_log = epoch_log
+        self._peers = peers
+        self._agreement = agreement
+        self._snapshots = snapshots
+        self.own: deque[Summed] = deque(maxlen=NUMBERS_MAX)
+        """The announcements of this replica's last checkpoints."""
+        self.unsent: deque[Summed] = deque(maxlen=NUMBERS_MAX)
+        self.doubt = _OF_STATES if any(snapshots.check_of(each).is_in_doubt for each in snapshots.manifests) else ""
+        """Why this replica is in doubt, with the remedy, or an empty text."""
+        self.enter()
+
+    def enter(self) -> None:
+        """Begin the present epoch. Its voters announce their sums again."""
+        epoch = self._epoch_log.current
+        self._me = epoch.lane
+        self._sums = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
+        self._totals = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
+        self._contradicted: dict[Lane, int] = {}
+        """For each voter whose sum has differed: the checkpoint at which that was last seen."""
+        for each in self.own:
+            self._count(self._me, each)
+
+    def on_checkpoint(self, number: int, results: Results) -> None:
+        """Take this replica's sums up to the checkpoint that has just executed."""
+        found = (NO_SUM if each is None else each for each in results.end_interval())
+        summed = Summed(number=number, interval=next(found), total=next(found))
+        self.own.append(summed)
+        self.unsent.append(summed)
+        self.on_summed(self._peers.me, summed)
+
+    def on_summed(self, replica: PeerId, summed: Summed) -> None:
+        """Record the announcement of this replica or of a present voter."""
+        if replica != self._peers.me and replica not in self._peers.lanes:
+            return
+        self._count(self._peers.lanes.get(replica, self._me), summed)
+        if self._snapshots.manifests:
+            self.compare(is_withdrawal=False)
+        else:
+            self.doubt = _OF_RESULTS if self._totals.is_disputed() else ""
+
+    def _count(self, lane: Lane | None, summed: Summed) -> None:
+        for copies, digest in (self._sums, summed.interval), (self._totals, summed.total):
+            if digest != NO_SUM:
+                copies.on_held(lane, Kept(number=summed.number, digest=digest, deleted=0))
+        if self._sums.differing(summed.number):
+            self._contradicted |= dict.fromkeys(self._sums.dissenters(), summed.number)
+
+    def compare(self, *, is_withdrawal: bool) -> None:
+        """Decide on the doubt, and store it. Call it after `Agreement.compare`, with the same argument.
+
+        Only good news ends a doubt. After a restart, this replica knows of no other state until its peers announce.
+        """
+        snapshots = self._snapshots
+        if (newest := snapshots.manifest) is None:
+            return
+        is_agreed = {
+            each.number: snapshots.check_of(each).comparison is Comparison.AGREED for each in snapshots.manifests
+        }
+        if self._agreement.is_disputed(newest):
+            agreed = max(filter(is_agreed.__getitem__, is_agreed), default=0)
+            if any(self._contradicted.get(lane, 0) > agreed for lane in self._agreement.copies.dissenters()):
+                self.doubt = _OF_STATES
+        elif is_withdrawal or (is_agreed[newest.number] and not snapshots.is_writing):
+            self.doubt = ""
+        for each in snapshots.manifests:
+            snapshots.record_check(each, snapshots.check_of(each)._replace(is_in_doubt=bool(self.doubt)))

@@ -1,0 +1,183 @@
+"""A machine that gives other results than it has acknowledged, or than its peers give."""
+
+import itertools
+import json
+import pickle
+import re
+
+import pytest
+import trio
+
+import epaxos
+from epaxos.engine.snapshot.store import reset_records
+from tests.support.cluster import running, small, until
+from tests.support.tills import Till
+
+pytestmark = pytest.mark.trio
+
+
+class Unsaved(epaxos.StateMachine):
+    """A command is an account, which gets `amount`."""
+
+    def __init__(self):
+        self.balances = {}
+
+    def amount(self):
+        return 10
+
+    def apply(self, command):
+        self.balances[command.decode()] = balance = self.balances.get(command.decode(), 0) + self.amount()
+        return b"%d" % balance
+
+
+class Ledger(Unsaved):
+    def save(self):
+        return [json.dumps(self.balances, sort_keys=True).encode()]
+
+    def load(self, chunks):
+        self.balances = json.loads(b"".join(chunks))
+
+
+def booking(base, amounts):
+    """Return a class whose machines take their amounts from one iterator."""
+    return type("Edited", (base,), {"amount": lambda self: next(amounts)})
+
+
+async def pay(cluster, name="CA", account=b"ann"):
+    return await cluster.replicas[name].propose(account, writes=[account])
+
+
+async def refusal(cluster, machine, *names):
+    """Restart replicas, and return the error with which the first one refuses, or an empty text."""
+    await cluster.stop(*names)
+    cluster._make = machine
+    for name in names:
+        cluster.launch(name)
+    await until(lambda: all(name in cluster.replicas or name in cluster.failures for name in names))
+    return str(cluster.failures.pop(names[0], ""))
+
+
+def accept(monkeypatch, refused):
+    monkeypatch.setenv(*re.search("`(EPAXOS_RERUN)=(.+)`", refused).groups())
+
+
+def in_doubt(cluster):
+    reasons = {name: each.status()["not_ready_reason"] for name, each in cluster.replicas.items()}
+    return sorted(name for name, why in reasons.items() if "no majority agrees" in why)
+
+
+async def test_start_refuses_other_results_until_that_change_is_intended(autojump_clock, cluster_text, monkeypatch):
+    async with running(small(cluster_text(1)), Unsaved) as cluster:
+        await pay(cluster)
+        entry = await anext(cluster.replicas["CA"].log())
+        refused = await refusal(cluster, nine := booking(Unsaved, itertools.repeat(9)), "CA")
+        assert entry.id in refused and "start the previous code" in refused
+        assert not await refusal(cluster, Unsaved, "CA") and await pay(cluster) == b"20"
+        accept(monkeypatch, refused)
+        accept(monkeypatch, await refusal(cluster, nine, "CA"))  # the first token was for a shorter log
+        assert not await refusal(cluster, nine, "CA") and cluster.machines["CA"].balances == {"ann": 18}
+        assert await refusal(cluster, booking(Unsaved, itertools.repeat(8)), "CA"), "the token admits no later edit"
+        monkeypatch.delenv("EPAXOS_RERUN")
+        assert not await refusal(cluster, nine, "CA") and len(cluster.events("CA", "code_differs")) == 1
+
+
+async def test_token_works_for_results_that_differ_at_each_start(autojump_clock, cluster_text, monkeypatch):
+    async with running(small(cluster_text(1)), machine := booking(Ledger, itertools.count())) as cluster:
+        await pay(cluster)
+        accept(monkeypatch, await refusal(cluster, machine, "CA"))
+        assert not await refusal(cluster, machine, "CA")
+
+
+async def test_start_accepts_a_result_in_another_order(autojump_clock, cluster_text):
+    class Chatty(Ledger):
+        def apply(self, command):
+            super().apply(command)
+            return json.dumps(self.balances).encode()
+
+    async with running(small(cluster_text(1)), Chatty) as cluster:
+        for account in b"zoe", b"ann":
+            await pay(cluster, account=account)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        assert await pay(cluster) == b'{"zoe": 10, "ann": 20}'
+        assert not await refusal(cluster, Chatty, "CA") and list(cluster.machines["CA"].balances) == ["ann", "zoe"]
+
+
+async def test_new_database_is_not_filled_with_other_results(autojump_clock, cluster_text, tmp_path):
+    class Doubling(Till):
+        def apply(self, command):
+            return super().apply(b"%d" % (2 * int(command)))
+
+    async with running(small(cluster_text(1)), lambda: Till(tmp_path / "old")) as cluster:
+        await pay(cluster, account=b"5")
+        await cluster.machines["CA"].settled()
+        assert not await refusal(cluster, lambda: Doubling(tmp_path / "old"), "CA"), "it runs no old command"
+        assert "gives other results" in await refusal(cluster, lambda: Doubling(tmp_path / "new"), "CA")
+
+
+async def test_doubt_outlasts_a_restart_and_ends_when_an_operator_decides(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), booking(Ledger, itertools.count(1))) as cluster:
+        acknowledged = int(await pay(cluster))
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await until(lambda: len(in_doubt(cluster)) == 3)
+        await cluster.stop()
+        assert not await refusal(cluster, Ledger, "CA", "VA", "IR")
+        for is_stale in True, False:
+            with pytest.raises(epaxos.Rejected, match="reset-state --force"):
+                await cluster.replicas["VA"].read(lambda machine: machine.balances, stale=is_stale)
+        await cluster.stop("VA", "IR")
+        for name in "VA", "IR":
+            (disk := cluster.disks[name]._disk).write(reset_records(disk))
+            disk.sync()
+            cluster.launch(name)
+        await until(lambda: len(cluster.failures) == 2)  # each has fetched a state, and needs a new machine
+        await cluster.start("VA", "IR")
+        await until(lambda: cluster.replicas["VA"].status()["ready"] and not in_doubt(cluster))
+        assert int(await pay(cluster, "VA")) == acknowledged + 10
+
+
+async def test_voter_that_returns_ends_the_doubt(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Ledger) as cluster:
+        await cluster.stop("IR")
+        cluster.machines["VA"].balances["ann"] = 1
+        await pay(cluster)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await until(lambda: in_doubt(cluster) == ["CA", "VA"])
+        await cluster.start("IR")
+        await until(lambda: "VA" in cluster.failures and not in_doubt(cluster))
+        assert "is not that of" in str(cluster.failures.pop("VA")) and await pay(cluster) == b"20"
+
+
+class Pickling(Ledger):
+    def save(self):
+        return [pickle.dumps((self.balances, id(self)))]
+
+
+class Naming(Ledger):
+    def apply(self, command):
+        return super().apply(command) + b"x" * next(self.lengths)
+
+    lengths = itertools.count()
+
+
+@pytest.mark.parametrize("machine", [Pickling, Naming])
+async def test_replicas_serve_if_only_their_snapshots_or_only_their_results_differ(
+    autojump_clock, cluster_text, machine
+):
+    async with running(small(cluster_text(3)), machine) as cluster:
+        for _ in range(3):
+            await pay(cluster)
+            await cluster.replicas["CA"].snapshot(fresh=True)
+            await trio.sleep(1)
+        assert bool(cluster.events("CA", "states_differ")) == (machine is Pickling) and not in_doubt(cluster)
+
+
+async def test_machine_without_save_compares_its_results(autojump_clock, cluster_text, monkeypatch):
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
+        cluster.machines["VA"].balances["ann"] = 1
+        await pay(cluster)
+        await until(lambda: in_doubt(cluster) == ["VA"])
+        assert await pay(cluster) == b"20" and not cluster.replicas["CA"].status()["checkpoints"]["snapshot_failure"]
+        accept(monkeypatch, await refusal(cluster, Unsaved, "VA"))
+        assert not await refusal(cluster, Unsaved, "VA")
+        await trio.sleep(2)
+        assert await pay(cluster, "VA") == b"30" and not cluster.events("CA", "snapshot_failed")
