@@ -1,0 +1,95 @@
+"""The hashes in revisions are a stored format: each Python and each later release must compute the pinned ones.
+
+Otherwise a start after `kill -9` would refuse unedited code. It needs no pytest, so any Python can run it:
+
+    python -m tests.compat.test_source_hashes
+"""
+
+from epaxos.machines.source.search import Source
+from epaxos.objects.schema import schema_of
+from tests.support.releases import module_of
+
+PROGRAM = r'''
+"""Syntax whose tree has changed between versions of Python, and each kind of type."""
+import dataclasses, enum, logging, typing
+from decimal import Decimal
+from math import floor as down
+import epaxos, pydantic
+
+RATES = {"día": 1.5, u"night": 0x10, b"\xff": 1e400, None: ..., 10**30: 2j}
+RATES["é"] = -0.0
+try:
+    LIMIT = int("5")
+except* ValueError as errors:
+    LIMIT = 6
+
+class Kind(enum.Enum):
+    MAIL = 1
+
+class Seat(typing.NamedTuple):
+    row: int = 7
+
+class Note(pydantic.BaseModel):
+    text: str = pydantic.Field("", max_length=9)
+
+@dataclasses.dataclass(order=True)
+class Order:
+    kind: Kind | None = None
+    price: "Decimal" = Decimal(1)
+    seats: list[Seat] = dataclasses.field(default_factory=list)
+
+    async def unused(self): ...
+
+class Shop(epaxos.Replicated, transient=["cache"]):
+    notes: dict[int, Note]
+
+    def __init__(self, first=0, /, *more, step=1, **rest):
+        self.orders, self.cache, self.notes = [Order()], {}, {}
+        self.visits = epaxos.ReplicatedCounter()
+
+    @epaxos.writes("width", version=2)
+    def label(self, width: int, name="a" "b") -> str:
+        logging.info("at %s", width)
+        return (
+            f"{name}" f"" "x" f"{name!r:>{width}}{width:.2f}{{}}{width=}{name:}" f"{f'{name}'}\n"
+            rf"\d{name!a:{width}.{width}}"
+        )
+
+    @epaxos.writes
+    def sort(self, *items: Order, key=lambda each, *, by=1: each):
+        match items:
+            case [Order(kind=Kind.MAIL) as first, *_] | [first] if (count := len(items)) > LIMIT:
+                del self.orders[count:: 2, ...]
+            case {"a": -1, **others}:
+                raise ValueError(others) from None
+            case None:
+                pass
+        with (open("a") as one, open("b")):
+            while not one or one is not None and 0 < down(RATES["é"]) <= 1:
+                continue
+        return [*{k: v for k, v in RATES.items() if k}, {each for each in ()}, (yield_ for yield_ in "")]
+
+class Bank(epaxos.SqliteMachine):
+    def run(self, execute, command):
+        return execute(f"SELECT {LIMIT:d}", command)[0][0]
+'''
+PINNED = {
+    "label": "2+07b588f8.62c79cd1(0)",
+    "sort": "1+07b588f8.06ae6eb8()",
+    "visits.add": "1+07b588f8.00000000()",
+    "run": "11dde4b7",
+}
+
+
+def hashes():
+    module = module_of(PROGRAM)
+    return schema_of(module.Shop).revisions | {"run": Source([module.Bank]).hash_of(module.Bank, "run")}
+
+
+def test_hashes_are_those_that_logs_have():
+    assert hashes() == PINNED
+
+
+if __name__ == "__main__":
+    assert hashes() == PINNED, hashes()
+    print("the hashes are the pinned ones")
