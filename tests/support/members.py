@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from epaxos.engine.snapshot.store import reset_records
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.kit.operations.older import older_bootstrap
 from tests.support.cluster import Cluster, linked
@@ -27,6 +28,12 @@ async def wipe(cluster: Cluster, *names: str) -> None:
     for name in names:
         cluster.disks[name] = VirtualDisk(sync_us=1_000)
         cluster.launch(name)
+
+
+def reset(cluster: Cluster, name: str) -> None:
+    """Do what `epaxos reset-state --force` does to a stopped replica."""
+    with (disk := cluster.disks[name]).open(disk._owner, map_bytes=1 << 30) as mounted:
+        mounted.store.write(reset_records(mounted.store))
 
 
 async def restart(cluster: Cluster, machine: Any, *names: str) -> None:

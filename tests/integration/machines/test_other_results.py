@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.snapshot.store import reset_records
 from tests.support.cluster import running, small, until
+from tests.support.members import reset
 from tests.support.tills import Till
 
 pytestmark = pytest.mark.trio
@@ -126,8 +126,7 @@ async def test_doubt_outlasts_a_restart_and_ends_when_an_operator_decides(autoju
                 await cluster.replicas["VA"].read(lambda machine: machine.balances, stale=is_stale)
         await cluster.stop("VA", "IR")
         for name in "VA", "IR":
-            (disk := cluster.disks[name]._disk).write(reset_records(disk))
-            disk.sync()
+            reset(cluster, name)
             cluster.launch(name)
         await until(lambda: len(cluster.failures) == 2)  # each has fetched a state, and needs a new machine
         await cluster.start("VA", "IR")

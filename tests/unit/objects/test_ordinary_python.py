@@ -132,7 +132,7 @@ def test_two_features_survive(release, head, names):
     for name in ("second", "third"):
         getattr(thing, name, None)
     assert schema.codec.encoder.encode(thing) == PyEncoder(schema.codec.forms, TypeError).encode(thing) == before
-    call, _ = schema.methods["echo"].encode((thing,), {}, False)
+    call, _ = schema.methods["echo"].encode((thing,), {})
     result = result_of(schema.codec, cbor2.loads(ObjectMachine(old.Office).apply(array_of([call])))[0])
     snapshot = frozen(old, thing)
     (loaded,) = epaxos.state_of(old.Office, snapshot).things
