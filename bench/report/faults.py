@@ -63,6 +63,9 @@ def counts(runs: Sequence[Result]) -> str:
         metrics: Mapping[str, int] = run["metrics"]
         if "elections" in metrics and not run["role"].startswith("leader"):
             needless[run["system"]] = needless.get(run["system"], 0) + metrics["elections"]
-    text = f"Commands that failed or got no reply: {sum(run['unanswered'] for run in runs)}."
-    elections = ", ".join(f"{system} {count}" for system, count in needless.items())
-    return text + f" Elections under a healthy leader: {elections}." * bool(needless)
+    unanswered = sum(run["unanswered"] for run in runs)
+    text = f"{unanswered:,} commands failed or got no reply." if unanswered else "Every command was answered."
+    if not any(needless.values()):
+        return text + " No healthy leader was deposed." * bool(needless)
+    elections = ", ".join(f"{count} under {system}" for system, count in needless.items())
+    return f"{text} Elections under a healthy leader: {elections}."

@@ -1,4 +1,4 @@
-"""The first table of the results page: the figures at which EPaxos wins against Raft, ties and loses."""
+"""The tables of verdicts on the results page: the figures at which EPaxos wins against Raft, ties and loses."""
 
 from __future__ import annotations
 
@@ -37,6 +37,17 @@ LOSSY: Final = {
     "A cut link of the leader": "2 % conflicts, CA-VA cut",
 }
 _LOSS: Final = ", loss=1%"
+_FIRST: Final = (
+    "Writes in five regions",
+    "Reads in five regions",
+    "All writes on one key",
+    "The highest load on dedicated hosts, modelled",
+    "The leader dies",
+    "One key, seven regions",
+    "1 % loss, one key, real TCP",
+    "The leader has a slow disk",
+)
+"""The situations with which the page opens: the usual ones, and those that are hardest for EPaxos."""
 _LOADS: Final = {
     "one command": "one writer",
     "256 clients, one command each": "256 writers",
@@ -71,12 +82,19 @@ def table(results: Mapping[str, Result]) -> Table:
     return Table(["situation", *_COLUMNS], rows, 1 + len(_COLUMNS))
 
 
+def tables(results: Mapping[str, Result]) -> tuple[Table, Table]:
+    """Return the rows of `table` with which the page opens, and all others."""
+    whole = table(results)
+    first = [row for title in _FIRST for row in whole.rows if row[0].startswith(f"[{title}]")]
+    return whole._replace(rows=first), whole._replace(rows=[row for row in whole.rows if row not in first])
+
+
 def _situations(results: Mapping[str, Result]) -> Iterator[tuple[str, str, Iterator[Finding]]]:
     """Yield the title of each row, the section with its measurement, and its findings."""
     yield "Writes in five regions", "five-protocols-and-etcd", _duel(results["latency"], "writes")
     yield "Reads in five regions", "five-protocols-and-etcd", _duel(results["latency"], "reads")
     yield "Writes at the leader's site", "five-protocols-and-etcd", _at_the_leader(results["leaders"])
-    yield "The worst single site of any load", "latency", _single_sites(results)
+    yield _worst_site(results)
     yield "Tasks that share a default client", "a-shared-client", _duel(results["ordered"], "writes")
     yield "An embedded machine, with checkpoints", "checkpoints", _embedded(results["checkpoints"])
     yield "All writes on one key", "conflicts", _duel(results["conflicts"], "writes")
@@ -166,18 +184,19 @@ def _saturated(result: Result) -> Iterator[Finding]:
             yield Finding(figure, ours.value, raft.value, compare(ours, raft))
 
 
-def _single_sites(results: Mapping[str, Result]) -> Iterator[Finding]:
-    """Yield the median of the site at which Raft leads the most, although it does not lead over all sites."""
+def _worst_site(results: Mapping[str, Result]) -> tuple[str, str, Iterator[Finding]]:
+    """Return the situation of the site at which Raft leads the most, although it does not lead over all sites."""
     medians_us = [
-        (us, raft["kinds"][kind]["sites"][site])
-        for _, _, kind, ours, raft in _duels(results)
+        (us or 0, raft["kinds"][kind]["sites"][site] or 0, f"{kind} at {site} with {load}", part)
+        for part, load, kind, ours, raft in _duels(results)
         if verdict(ours, raft, kind, "p50") not in ("slower", None)
         for site, us in ours["kinds"][kind]["sites"].items()
     ]
     # A local read takes less than a millisecond, and the ratio of two such times is noise.
-    known = [(us, raft_us) for us, raft_us in medians_us if min(us or 0, raft_us or 0) > 10_000]
-    us, raft_us = max(known, key=lambda pair: pair[0] / pair[1])
-    yield of_runs("median", [us], [raft_us])
+    known = [each for each in medians_us if min(each[:2]) > 10_000]
+    us, raft_us, where, part = max(known, key=lambda each: each[0] / each[1])
+    found = of_runs(f"median of {us / 1000:.0f} ms against {raft_us / 1000:.0f}", [us], [raft_us])
+    return f"The worst site where Raft does not win the load: {where}", _SECTIONS[part], iter([found])
 
 
 def _longest_waits(result: Result, load: str, role: str) -> Iterator[Finding]:

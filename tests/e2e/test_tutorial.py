@@ -51,9 +51,9 @@ def test_the_first_page_embeds_a_log(repository: Path, tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_text(other_ports([7401, 6401], count=3)(text))
     commands = [
         *program.commands,
-        "for site in CA VA IR; do python counters.py $site >$site.out 2>$site.log & done",
-        "until [ $(cat *.out 2>/dev/null | wc -l) = 12 ]; do sleep 0.1; done",
-        "epaxos status --wait 60 >status.txt 2>&1 && (head -qn1 *.out | sort; tail -qn1 *.out)",
+        "for site in CA VA IR; do python counter.py $site >$site.out 2>$site.log & done",
+        "until [ $(cat *.out 2>/dev/null | wc -l) = 3 ]; do sleep 0.1; done",
+        "sort *.out",
     ]
     with closing(type_into_a_shell([Typed(commands, "", False)], tmp_path, within_s=WITHIN_S)) as shown:
-        assert next(shown).splitlines() == [*(f"my count: b'{count}'" for count in (1, 2, 3)), *["b'visits' 3"] * 3]
+        assert next(shown).splitlines() == [f"b'{count}'" for count in (1, 2, 3)]

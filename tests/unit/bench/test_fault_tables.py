@@ -22,7 +22,7 @@ def test_a_role_has_the_figures_of_its_worst_site_and_nothing_is_dropped():
         ["death", "leader (A)", "800 (900)", "–", "–"],
         ["death", "follower (B, C)", "40 (90)", "–", "–"],
     ]
-    assert "no reply: 3." in faults.counts(runs) and "under a healthy leader: raft 6." in faults.counts(runs)
+    assert "3 commands failed" in faults.counts(runs) and "under a healthy leader: 6 under raft." in faults.counts(runs)
 
 
 def test_the_published_table_gives_each_system_its_worst_site_and_raft_its_better_timeout():
