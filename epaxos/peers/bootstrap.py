@@ -122,12 +122,16 @@ class Bootstrap:
         if not self.is_waiting:
             return ""
         name = self._me.name
-        if self.cluster_id:
-            awaited = self._at_addresses(self._lacking_id())
-            return f"{BOOTSTRAPPING}. {name} waits for {awaited}: start it again, even on an empty directory"
-        if refused := [each for each in self.unreached if each in self._refused]:
+        awaited = self._lacking_id() if self.cluster_id else self.unreached
+        if self.cluster_id and (gone := [each for each in awaited if each in self._heard and self._heard[each].home]):
+            text = f"{' '.join(gone)} began another cluster. Move the directory of {name} aside: it has never served"
+            return f"{BOOTSTRAPPING}. {text}"
+        if refused := [each for each in awaited if each in self._refused]:
             return f"{BOOTSTRAPPING}. {name} refuses {' '.join(refused)}: see its events `peer_refused`. {_IF_OLD}"
-        missing: Sequence[str] = self.unreached
+        if self.cluster_id:
+            advice = "Start it, on an empty directory only if its own is lost"
+            return f"{BOOTSTRAPPING}. {name} waits for {self._at_addresses(awaited)}. {advice}"
+        missing: Sequence[str] = awaited
         if not missing:
             stuck = [each for each in self._heard.values() if each.unreached]
             name, missing = (stuck[-1].name, stuck[-1].unreached) if stuck else (name, self._dissenting())

@@ -11,12 +11,12 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.observe.health import broken_links
+from epaxos.observe.health import Health, broken_links
 from epaxos.storage.identity import OLDEST_VERSION
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import WITHIN_S, MakeConfig
-from tests.support.cluster import Cluster, History, linked, refuse_calls, running, set_world, until
+from tests.support.cluster import Cluster, History, cut_off, linked, refuse_calls, running, set_world, until
 from tests.support.members import join, named, put, start_early, wipe
 
 pytestmark = pytest.mark.trio
@@ -113,6 +113,34 @@ async def test_voter_that_loses_its_disk_during_the_bootstrap_is_replaced(autoju
     await idle.replicas["CA"].replace_member("IR")
     await until(lambda: "IR" in idle.replicas)
     assert await put(idle, "IR") == 2
+
+
+async def test_directory_with_an_id_that_no_peer_has_seen_is_told_to_give_way(autojump_clock, idle):
+    await idle.start("VA", "IR")
+    for name in "VA", "IR":
+        idle.disks[name].stick()
+    await idle.start("CA")
+    await until(lambda: idle.disks["CA"].met)
+    await idle.stop(cancel=True)
+    for disk in idle.disks.values():
+        disk.release()
+    unmounted, idle.disks["CA"] = idle.disks["CA"], VirtualDisk()
+    await idle.start()
+    await put(idle, "VA")
+    await idle.stop("CA")
+    idle.disks["CA"] = unmounted
+    await idle.start("CA")
+    assert "VA IR began another cluster. Move the directory of CA aside" in reason(idle, "CA")
+    assert await put(idle, "VA") == 2
+
+
+async def test_health_judges_by_the_voters_that_have_an_id(autojump_clock, cluster):
+    cut_off(cluster, "CA")
+    await wipe(cluster, "CA")
+    await trio.sleep(60)
+    health = Health.of([cluster.replicas[name].status() for name in cluster.config.names])
+    assert health.writable == ["VA", "IR"]
+    assert "cluster id" not in str(health.faults)
 
 
 @pytest.mark.parametrize("sizes", [(3, 3, 5, 5, 5), (4, 3, 3), (3, 5, 5, 5, 5)])
