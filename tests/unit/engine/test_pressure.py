@@ -50,13 +50,20 @@ def test_low_disk_space_causes_a_warning_while_the_next_snapshot_still_fits():
 )
 def test_space_refuses_last_what_frees_space(size_bytes, limit_bytes, tight_bytes):
     space = Space(limit_bytes)
-    marks = tight_bytes, GB, 750 * MB, 500 * MB, 375 * MB, 250 * MB
+    marks = tight_bytes, GB, 750 * MB, 500 * MB, 375 * MB
     for left_bytes, given_up in [(mark - less, at + less) for at, mark in enumerate(marks) for less in (0, 1)]:
         space.on_free_space(FreeSpace(left_bytes, size_bytes, size_bytes))
         taken = map(space.takes, (Demand.WRITE, Demand.READ, Demand.DELETE, Demand.CLEAR))
-        assert [not space.is_tight, *taken, space.can_save()] == [mark >= given_up for mark in range(6)]
-        assert space.takes(Demand.SCAN) == space.can_save(GB // 8 + 1) == space.takes(Demand.DELETE)
+        assert [not space.is_tight, *taken] == [mark >= given_up for mark in range(5)]
+        assert space.takes(Demand.SCAN) == (space.snapshot_room_bytes(GB // 4) > 0) == space.takes(Demand.DELETE)
         assert space.takes(Demand.NONE)
+
+
+@pytest.mark.parametrize(("free_bytes", "set_aside_bytes"), [(2 * MB, 0), (0, 2 * MB)])
+def test_a_small_snapshot_may_take_half_of_whatever_is_left(free_bytes, set_aside_bytes):
+    space = Space(GB)
+    space.on_free_space(FreeSpace(free_bytes, 9 * GB, 9 * GB, set_aside_bytes=set_aside_bytes))
+    assert space.take_checkpoint(0) and [*map(space.snapshot_room_bytes, (0, MB))] == [MB, 0]
 
 
 def test_an_unfinished_snapshot_takes_no_room_from_deletes():
