@@ -1,51 +1,51 @@
-"""Write a `cluster.toml` anew, after the members or the protocol have changed."""
+"""Write a `cluster.toml` anew, after the members or the protocol have changed. Its comments and its layout stay."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, MutableSequence, Sequence
 from pathlib import Path
 from typing import Any
 
-from epaxos.config.text_file import decode, parse_toml
+import tomlkit
+
+from epaxos.config.text_file import decode
 
 
 def replica_tables(path: str | Path) -> list[dict[str, Any]]:
     """Return the `[[replica]]` tables of a valid file."""
-    return list(_document(path)["replica"])
+    return list(_document(path).unwrap()["replica"])
 
 
 def rewritten(path: str | Path, replicas: Sequence[Mapping[str, Any]] | None = None, **keys: str) -> str:
-    """Return a file with these top-level keys and these `[[replica]]` tables. Other settings stay; comments do not."""
-    old = _document(path)
-    document = {"cluster": old.get("cluster", ""), **keys, **old, **keys}
+    """Return a valid file with these top-level keys and these `[[replica]]` tables. All other settings stay."""
+    document = _document(path)
+    document.update(keys)
     if replicas is not None:
-        document["replica"] = list(replicas)
+        _set_tables(document["replica"], replicas)
         voters = [each["name"] for each in replicas if not each.get("read_replica")]
         for key in ("leader", "raft"):
-            if document.get(key, {}).get("preferred") not in voters:
-                document.get(key, {}).pop("preferred", None)
-    return "".join(_lines(document, ""))
+            if document.get(key, {}).get("preferred") not in (None, *voters):
+                del document[key]["preferred"]
+    return str(document.as_string())
 
 
-def has_comments(path: str | Path) -> bool:
-    """True if a valid file has a `#` outside its strings."""
-    return Path(path).read_bytes().count(b"#") > rewritten(path).count("#")
+def _document(path: str | Path) -> Any:
+    return tomlkit.parse(decode(Path(path).read_bytes()).rstrip("\n") + "\n")  # a table may follow its last line
 
 
-def _document(path: str | Path) -> dict[str, Any]:
-    return parse_toml(decode(Path(path).read_bytes()))
-
-
-def _lines(table: Mapping[str, Any], prefix: str) -> Iterator[str]:
-    nested = []
-    for key, value in table.items():
-        if isinstance(value, dict):
-            nested.append((f"[{prefix}{key}]", key, value))
-        elif isinstance(value, list) and value and isinstance(value[0], dict):
-            nested += [(f"[[{prefix}{key}]]", key, each) for each in value]
-        else:
-            yield f"{key} = {json.dumps(value, ensure_ascii=False)}\n".replace("\x7f", r"\u007f")
-    for heading, key, value in nested:
-        yield f"\n{heading}\n"
-        yield from _lines(value, f"{prefix}{key}.")
+def _set_tables(tables: MutableSequence[Any], wanted: Sequence[Mapping[str, Any]]) -> None:
+    """Change the tables in place, so that a replica that stays keeps its comments."""
+    names = [each["name"] for each in wanted]
+    for at in reversed(range(len(tables))):
+        if tables[at]["name"] not in names:
+            del tables[at]
+    for at, values in enumerate(wanted):
+        found = [each["name"] for each in tables]
+        if values["name"] not in found:
+            tables.insert(at, dict(values))
+        elif found[at] != values["name"]:
+            tables.insert(at, tables.pop(found.index(values["name"])))
+        table = tables[at]
+        for key in table.keys() - values.keys():
+            del table[key]
+        table.update({key: value for key, value in values.items() if table.get(key) != value})

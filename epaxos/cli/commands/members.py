@@ -46,7 +46,7 @@ def _change(
 
 
 @click.group(cls=Commands, invoke_without_command=True)
-@click.option("--toml", "as_toml", is_flag=True, help="Print the file with the current members, without comments.")
+@click.option("--toml", "as_toml", is_flag=True, help="Print the file with the current members.")
 @click.option("--settle", is_flag=True, help="Decide a change whose outcome is unknown, and record moved addresses.")
 @_options
 @click.pass_context

@@ -71,3 +71,42 @@ def test_a_learner_is_left_out_of_a_file_that_has_the_most_voters_allowed(tmp_pa
 def test_two_voters_at_one_address_give_no_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"OR: VA has its address va:1 too.*members remove"):
         printed(tmp_path, row("CA"), row("VA"), row("OR", host="va"))
+
+
+COMMENTED = """\
+# The shop.
+cluster = "shop"  # never change it
+
+[[replica]]
+name = "CA"  # California
+peer = "ca:1"
+client = "ca:2"
+
+[[replica]]
+name = "VA"
+peer = "va:1"  # behind the firewall
+client = "va:2"
+
+[leader]
+preferred = "CA"
+
+[limits]
+connections = 500  # the host is small"""
+
+
+def test_rewritten_changes_nothing_that_stays(tmp_path: Path) -> None:
+    (path := tmp_path / "cluster.toml").write_text(COMMENTED)
+    assert rewritten(path, replica_tables(path), cluster="shop") == COMMENTED + "\n"
+
+
+@pytest.mark.parametrize("names", [("VA", "CA"), ("VA", "OR"), ("OR", "CA", "VA"), ("OR",)])
+@pytest.mark.parametrize("text", [COMMENTED, COMMENTED.partition("\n\n[leader]")[0]])
+def test_rewritten_keeps_the_comments_of_what_stays(tmp_path: Path, text: str, names: tuple[str, ...]) -> None:
+    (path := tmp_path / "cluster.toml").write_text(text)
+    tables, _ = current_tables([row(name) for name in names], replica_tables(path))
+    new = rewritten(path, tables, cluster_id="1234", protocol="raft")
+    config = Config.parse(new)
+    assert (config.names, config.cluster_id, config.protocol) == (names, "1234", "raft")
+    assert config.limits == Config.parse(text).limits
+    assert new.startswith('# The shop.\ncluster = "shop"  # never change it\n')
+    assert ("# California" in new, "# behind the firewall" in new) == ("CA" in names, "VA" in names)
