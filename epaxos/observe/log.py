@@ -53,7 +53,8 @@ class Log:
         """
         self.level = level
         self.follow(names, names.__getitem__)
-        self._trace = trace
+        self.is_tracing = trace
+        """True if notes that are not urgent are written too."""
         self._out = unwaited(sys.stderr if out is None else out)
         as_json = form == "json" or (form == "auto" and not self._out.isatty())
         self._line = partial(_json_line if as_json else _text_line, name, wall_s)
@@ -87,7 +88,7 @@ class Log:
 
     def note(self, note: Note) -> None:
         """Write a note if it is urgent or tracing is on."""
-        if self._trace or note.is_urgent:
+        if self.is_tracing or note.is_urgent:
             id_ = "" if note.id is None else instance_name(note.id, self._names)
             peer = "" if note.peer is None or not self._names else f"from {self._name_of(PeerId(note.peer))}"
             text = " ".join(filter(None, (id_, note.detail, peer)))
