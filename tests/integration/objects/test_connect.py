@@ -3,8 +3,10 @@
 import asyncio
 import enum
 import inspect
+import json
 import logging
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -24,7 +26,9 @@ from epaxos.embedding.object_port import ObjectPort
 from epaxos.objects import machine
 from epaxos.objects.caller import Caller
 from epaxos.objects.schema import schema_of
-from epaxos.runtime import long_calls
+from epaxos.peers.links import MAX_STRANGERS
+from epaxos.runtime import long_calls, system
+from epaxos.shell.ports.open_files import OWN_FILES
 from epaxos.testing import fixtures
 from tests.conftest import WITHIN_S
 from tests.support.certificates import secured
@@ -68,6 +72,16 @@ def replica(file, **options):
 def file(tmp_path):
     with replica(file := write_file(tmp_path), clients=True):
         yield file
+
+
+def test_workers_leave_files_for_the_peers(tmp_path, monkeypatch):
+    monkeypatch.setattr(system, "allow_files", lambda wanted: 200)
+    address = epaxos.Config.load(file := write_file(tmp_path)).replica("CA").client
+    with replica(file, clients=True), socket.create_connection(address, WITHIN_S) as admin:
+        admin.sendall(b"*2\r\n$6\r\nEPAXOS\r\n$6\r\nSTATUS\r\n")
+        with admin.makefile("rb") as reply:
+            status = json.loads(reply.read(int(reply.readline()[1:])))
+    assert status["clients"]["max"] == 200 - OWN_FILES - MAX_STRANGERS
 
 
 def test_calls_come_from_threads_asyncio_and_trio(file):

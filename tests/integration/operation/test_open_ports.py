@@ -134,7 +134,7 @@ async def restart_all(world: World, head: str = "", tail: str = "") -> None:
 async def upgrade_an_open_cluster(world: World, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> None:
     world.is_calm = True
     with monkeypatch.context() as older:
-        for module in ("epaxos.storage.directory", "epaxos.shell.driver"):
+        for module in ("epaxos.storage.directory", "epaxos.shell.parts"):
             older.setattr(f"{module}.SCHEMA_VERSION", CLOSED_VERSION - 1)
         await world.found(3)
     remote()

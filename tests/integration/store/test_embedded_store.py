@@ -15,10 +15,10 @@ from epaxos.config import Config
 from epaxos.config.reload import LiveConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
-from epaxos.kv.server.open_files import OWN_FILES
 from epaxos.peers.links import MAX_STRANGERS
 from epaxos.runtime import system
 from epaxos.shell.health import heap, memory_limit
+from epaxos.shell.ports.open_files import OWN_FILES
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.client_ports import Listener

@@ -1,4 +1,4 @@
-"""Fits the process's limit on open files to `limits.connections`, for `epaxos replica` and `serve_clients`.
+"""Fits the process's limit on open files to `limits.connections`, for every port that takes clients.
 
 A replica whose clients have taken all files can accept no link of a peer, and cannot measure its memory.
 """
