@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from epaxos.runtime import system
+
 _UNIT_BYTES: Final = 1 << 20
 """Blocks beyond the end of a file count in these units. Any file system has a few, for the file's own index."""
 
@@ -21,9 +23,11 @@ def free_bytes(directory: Path | str, nameless: Iterable[int] = ()) -> int:
 
     XFS sets aside blocks beyond the end of a growing file, about as many as the file has. `statvfs` counts them as
     used, but XFS gives them to whoever needs them. So they count as free here, for the files in the directory and in
-    its folders, and for the descriptors in `nameless`.
+    its folders, and for the descriptors in `nameless`. Elsewhere such blocks may be in use, as for ZFS's copies.
     """
     folder = Path(directory)
+    if not system.is_xfs(folder):
+        return shutil.disk_usage(folder).free
     is_shared = folder.stat().st_mode & stat.S_ISVTX  # as /tmp, whose many files belong to others
     files: list[Path | int] = [*nameless] if is_shared else [*nameless, *folder.glob("*"), *folder.glob("*/*")]
     return shutil.disk_usage(folder).free + sum(map(_set_aside_bytes, files))

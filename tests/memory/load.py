@@ -98,7 +98,7 @@ class Load:
 
     async def _fill(self, make=lambda key: ("SETBIT", key, 8 * PAGE_BYTES, 1)):
         while await self._sites.share_in_use() < self._case.share:
-            keys = [f"page:{len(self._pages) + at}" for at in range(self._unit_bytes // 32 // PAGE_BYTES)]
+            keys = [f"page:{len(self._pages) + at}" for at in range(self._unit_bytes // 16 // PAGE_BYTES)]
             self._pages += keys
             if any(map(_is_error, await self._ask(self._richest, map(make, keys)))):
                 break

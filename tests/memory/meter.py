@@ -1,11 +1,12 @@
 """A memory of its own for each replica of a virtual cluster.
 
-All replicas share one process. So `tracemalloc` measures each call of a replica's machine, and the replica's
-`MemoryLimit` sees the sum of its own calls. Nothing here uses the store's estimates. The buffers of links and clients,
-and the gaps of the allocator, are not counted.
+All replicas share one process. So the allocators' counters are read around each call of a replica's machine, and the
+replica's `MemoryLimit` sees the sum of its own calls. Nothing here uses the store's estimates. The buffers of links and
+clients, and the gaps of the allocator, are not counted.
 """
 
 import gc
+import sys
 import tracemalloc
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -15,6 +16,8 @@ from unittest import mock
 
 import trio
 
+from epaxos.command import operations
+from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
 from epaxos.shell.health import heap, memory_limit
 
@@ -22,8 +25,16 @@ MIB = 1 << 20
 EMPTY_BYTES = 1 * MIB
 """The memory of a replica without data."""
 NAME_BYTES = 60
-"""The memory of a key in the conflict index, which `tracemalloc` does not see."""
+"""The memory of a key in the conflict index, which is not part of the machine."""
+BLOCK_BYTES = 48
+"""The mean size of the small objects of a store. Python's allocator tells only their number."""
+_MALLOC = heap.Malloc()
 _OWN = ContextVar("machine")
+
+
+def _allocated_bytes():
+    info = _MALLOC.info()
+    return info.uordblks + info.hblkhd + BLOCK_BYTES * sys.getallocatedblocks()
 
 
 class MeteredKv(Kv):
@@ -46,24 +57,31 @@ class MeteredKv(Kv):
         return 0
 
     @contextmanager
-    def _measured(self):
-        """Count what the block allocates and frees. It adds to the yielded list what it hands over to others."""
+    def _measured(self, *, with_peak=False):
+        """Count what the block allocates and frees. It adds to the yielded list what it hands over to others.
+
+        The peak needs `tracemalloc`, which is slow. Without it, only the end of the block counts.
+        """
         handed_over = []
         gc.collect(0)  # a script would otherwise collect the garbage of others
-        tracemalloc.reset_peak()
-        before_bytes, _ = tracemalloc.get_traced_memory()
         resident_bytes = self.resident_bytes
-        self._running_bytes = lambda: tracemalloc.get_traced_memory()[0] - before_bytes
+        before_bytes = _allocated_bytes()
+        self._running_bytes = lambda: _allocated_bytes() - before_bytes
+        if with_peak:
+            tracemalloc.start()
         try:
             yield handed_over
         finally:
-            after_bytes, peak_bytes = tracemalloc.get_traced_memory()
+            _, peak_bytes = tracemalloc.get_traced_memory()
+            tracemalloc.stop()
+            added_bytes = self._running_bytes()
             del self._running_bytes
-            self._held_bytes += after_bytes - before_bytes - sum(map(len, handed_over))
-            self.excess_bytes = max(self.excess_bytes, resident_bytes + peak_bytes - before_bytes - self.allowed_bytes)
+            self._held_bytes += added_bytes - sum(map(len, handed_over))
+            needed_bytes = resident_bytes + max(peak_bytes, added_bytes)
+            self.excess_bytes = max(self.excess_bytes, needed_bytes - self.allowed_bytes)
 
     def apply_batch(self, batch, spans):
-        with self._measured() as replies:
+        with self._measured(with_peak=Op.EVAL in operations(batch.packed)) as replies:
             replies += super().apply_batch(batch, spans)
         return replies
 
@@ -109,6 +127,4 @@ def metering():
             stack.enter_context(mock.patch.object(owner, name, value))
         gc.disable()
         stack.callback(gc.enable)
-        tracemalloc.start()
-        stack.callback(tracemalloc.stop)
         yield

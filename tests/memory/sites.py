@@ -60,7 +60,7 @@ class VirtualSites:
                         cluster.machines[
                             name
                         ].count_names = replica.dispatcher.driver.engine.protocol.state.index.__len__
-                await trio.sleep(3)
+                await trio.sleep(1.5)
                 yield cls(cluster, nursery)
                 nursery.cancel_scope.cancel()
         for name, machine in cluster.machines.items():
@@ -74,6 +74,8 @@ class VirtualSites:
         return self._sites.call(name)
 
     async def checkpoint(self):
+        for disk in self.cluster.disks.values():
+            disk.sync_us = 10_000  # so that the snapshot outlasts the next write
         await self.cluster.replicas[self.names[0]].dispatcher.ask_packed(PACKED_CHECKPOINT)
 
     async def share_in_use(self):
