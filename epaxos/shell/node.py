@@ -22,7 +22,7 @@ import trio
 from epaxos.config.reload import LiveConfig
 from epaxos.errors import MachineError, StateFetched
 from epaxos.machines.durable import HOME, closing_database
-from epaxos.machines.interface import BatchMachine, DescribedMachine, OtherCode, PlainLog, StateMachine
+from epaxos.machines.interface import BatchMachine, ChangedByRead, DescribedMachine, OtherCode, PlainLog, StateMachine
 from epaxos.monitor.port import serving_http
 from epaxos.monitor.subject import Subject
 from epaxos.net.endpoint import DRAIN_MAX_S
@@ -32,7 +32,6 @@ from epaxos.runtime import system, threads
 from epaxos.runtime.long_calls import reporting
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.shell.deploys.other_code import await_remedy, refusal, vote_despite
-from epaxos.shell.deploys.own_format import FormatSearch
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import Incarnation, Setup
 from epaxos.shell.ports.guest import Guest
@@ -87,7 +86,6 @@ class Node:
         self._ignores_snapshot = ignore_snapshot
         self._process = process or Process()
         self._subject = Subject(setup.name)
-        self._search = FormatSearch()
         self._other_code: OtherCode | None = None
         """The error that ended the last incarnation, at a command that this code cannot run."""
         self._load_ms = 0
@@ -237,7 +235,7 @@ class Node:
 
     async def _incarnate(self, machine: Machine) -> bool:
         """Run one incarnation. Return True if the next one needs a new machine, or raise the error that ends all."""
-        incarnation = Incarnation(self._setup, self.live.config, machine, self._search, self._other_code)
+        incarnation = Incarnation(self._setup, self.live.config, machine, self._other_code)
         try:
             await self._run(incarnation)
             return False
@@ -257,11 +255,13 @@ class Node:
             self._load_ms = max(self._load_ms, error.load_ms)
             if self._replica is not None:
                 self._replica.dispatcher.last_machine = other_code.machine
-            self._log.event("other_code", f"it needs the snapshot of a peer: {error}")
+            self._log.event("other_code", f"it needs the snapshot of a peer: {error.finding}")
+            return True
+        except ChangedByRead as error:
+            self._start_over(None)
+            self._log.event(error.event, f"{error}. The replica loads its state again")
             return True
         except MachineError as error:
-            if incarnation.has_misread(error):
-                return False
             if not (self._has_factory and incarnation.has_served):
                 raise
             self._start_over(other_code := vote_despite(error, incarnation.driver))
@@ -272,30 +272,29 @@ class Node:
         """Forget what held only for the state that has ended."""
         self._other_code = other_code
         self._ignores_snapshot = False
-        self._search = FormatSearch()
 
     async def _run(self, incarnation: Incarnation) -> None:
-        """Serve the ports of one incarnation, until the node ends or the incarnation has nothing more to do."""
+        """Serve the ports of one incarnation, until the node ends."""
         running = incarnation.running(binds_clients=self._server is not None, ignore_snapshot=self._ignores_snapshot)
         async with running as driver, bare_nursery() as nursery:
             if self._server is not None:
                 nursery.start_soon(self._server, self.live, driver, incarnation.listen())
             self._process.loaded()
             with self._subject.showing(Replica(driver)):
-                if await incarnation.await_clients():
-                    try:
-                        self._attach(driver, nursery)
-                        await self._ending.wait()
-                    finally:
-                        self._serving = None
-                        self._process.closing()
+                await incarnation.await_clients()
+                try:
+                    self._attach(driver, nursery)
+                    await self._ending.wait()
+                finally:
+                    self._serving = None
+                    self._process.closing()
             nursery.cancel_scope.cancel()
 
     def _attach(self, driver: Driver, nursery: trio.Nursery) -> None:
         """Give an incarnation the program's calls and ports."""
         other_code = self._other_code
         if other_code is not None and not driver.membership.roster.others():
-            raise refusal(other_code)
+            raise refusal(other_code, is_alone=True)
         self._load_ms = max(self._load_ms, driver.load_ms)
         driver.announce(load_ms=self._load_ms)
         if self._replica is None:

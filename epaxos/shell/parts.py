@@ -36,6 +36,7 @@ from epaxos.machines.interface import (
     PlainLog,
     StateMachine,
 )
+from epaxos.machines.source import SOURCE_SINCE
 from epaxos.membership.changes import Changes
 from epaxos.membership.role import Joining, Membership
 from epaxos.membership.settings import SharedSettings
@@ -298,7 +299,14 @@ class Parts(abc.ABC):
 
     def finish_upgrade(self, without: Collection[str]) -> str:
         """Begin to raise the cluster version. Return "", or a text that says what is in the way."""
-        return self.exposure.why_not_to_finish(without) or self.rollback_check.version.finish_upgrade(without)
+        why_not = self.exposure.why_not_to_finish(without)
+        if self.rollout is not None and self.cluster_version < SOURCE_SINCE:
+            why_not = why_not or self.rollout.why_not_to_finish(without, self.capabilities.differing)
+        return why_not or self.rollback_check.version.finish_upgrade(without)
+
+    def is_time_disputed(self) -> bool:
+        """See `ClusterClock.is_disputed`."""
+        return self.engine.is_time_disputed(Now(self.now_us(), self._wall_us()))
 
     def cluster_time_ms(self) -> int:
         """Return the median of the voters' clocks in milliseconds since 1970, or 0 while it is unknown."""

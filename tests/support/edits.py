@@ -236,7 +236,7 @@ class Sites:
                 wanted = previous
                 await self.restart(wanted, names)
                 continue
-            assert "start the release that made the call at a majority of the voters" in refusal, refusal
+            assert "start the release that made the call" in refusal, refusal
             maker = self._named_by(refusal)
             token = re.search(r"`EPAXOS_RERUN=(.+?)`", refusal)
             if token and maker.amounts == wanted.amounts:

@@ -9,7 +9,7 @@ version.** `Rollout._late` has that rule, and says which replicas are members.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 import trio
@@ -125,10 +125,8 @@ class Rollout:
 
     async def run(self) -> None:
         """Log what the start has found. Then call `look` every `LOOK_S`, until cancelled."""
-        if (formats := self._engine.snapshots.formats).warning and formats.expected is None:
-            self._log.event("snapshot_newer", formats.warning)
         if differing := self._applied.differing:
-            text = f"as {VARIABLE} allows, `apply` has given other results than before, first for {differing}"
+            text = f"after {VARIABLE} or a reset, `apply` has given other results than before, first for {differing}"
             self._log.event("code_differs", text)
         in_force = self._applied.sessions.machine_version
         while isinstance(self._machine, VersionedMachine):
@@ -141,8 +139,6 @@ class Rollout:
     def defects(self) -> list[str]:
         """The texts that this deploy adds to `code_defects` in the status."""
         found = []
-        if (formats := self._engine.snapshots.formats).is_unconverted:
-            found.append(formats.warning)
         if self._is_due:
             if late := self._late():
                 until = f"it runs at {' '.join(late)} too. Deploy it there, or replace a member that is lost"
@@ -152,6 +148,22 @@ class Rollout:
             in_force = self._applied.sessions.machine_version
             found.append(f"its code has machine_version {self._own}, but {in_force} is in force until {until}")
         return found
+
+    def why_not_to_finish(self, without: Collection[str], differing: Mapping[str, bytes]) -> str:
+        """Return the refusal of `finish-upgrade` while voters differ in a source, which it would pause for good.
+
+        `differing` is that of `PeerCapabilities`.
+        """
+        if not isinstance(machine := self._machine, DescribedMachine):
+            return ""
+        for peer in (each for each in self._roster.others() if each.name not in without):
+            why = machine.misfit(differing.get(peer.name, b""))
+            if not why and peer.report.revision not in (b"", machine.reported_revision()):
+                why = "it has another `run`"
+            if why:
+                remedy = "Give all voters the same source, and read what differs between sites from the environment"
+                return f"{peer.name} runs other code, which the upgrade would pause: {why}. {remedy}"
+        return ""
 
     def status(self) -> dict[str, Any]:
         """Return the fields for the status."""

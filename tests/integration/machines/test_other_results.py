@@ -146,6 +146,21 @@ async def test_voter_that_returns_ends_the_doubt(autojump_clock, cluster_text):
         assert "is not that of" in str(cluster.failures.pop("VA")) and await pay(cluster) == b"20"
 
 
+async def test_reset_voids_the_results_of_the_discarded_state(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Ledger) as cluster:
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        cluster.machines["VA"].balances["ann"] = 1
+        assert await pay(cluster, "VA") == b"11"
+        await cluster.stop("VA")
+        reset(cluster, "VA")
+        await cluster.start("VA")
+        await cluster.ended("VA")  # with a fetched snapshot, from before that command
+        assert isinstance(cluster.failures.pop("VA"), epaxos.StateFetched) and not await refusal(cluster, Ledger, "VA")
+        assert await pay(cluster, "VA") == b"20" and cluster.events("VA", "code_differs")
+        assert await refusal(cluster, booking(Ledger, itertools.repeat(9)), "VA"), "only one replay goes unchecked"
+
+
 class Pickling(Ledger):
     def save(self):
         return [pickle.dumps((self.balances, id(self)))]
