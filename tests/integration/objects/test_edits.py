@@ -7,9 +7,14 @@ import epaxos
 from epaxos.sqlite import revisions
 from epaxos.sqlite.caller import CALLERS
 from epaxos.sqlite.commands import CHECKED_WRITE, run_call_of
-from tests.support.edits import Release, open_bank, run
+from tests.support.edits import SOURCES, Release, open_bank, run
 
 EDITED = Release((11,))
+PEEK = """
+    @epaxos.reads
+    def peek(self):
+        return self.paid.setdefault("ann", 0)
+"""
 
 
 @pytest.mark.parametrize("seed", [2, 19, *(pytest.param(each, marks=pytest.mark.slow) for each in (0, 5, 11, 17))])
@@ -58,3 +63,42 @@ async def test_higher_version_fetches_the_state_if_it_has_missed_an_edit_of_the_
         await sites.stop("IR")
         assert await sites.pay("CA") and await sites.restart(EDITED, ["CA", "VA"]) and await sites.pay("CA")
         assert await sites.restart(Release((11, 12)), ["IR"])
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("kind", ["object", "sqlite"])
+async def test_upgrade_is_not_finished_while_voters_differ_in_their_source(autojump_clock, kind):
+    async with open_bank(kind) as sites:
+        assert await sites.restart(EDITED, ["IR"])
+        driver = sites.replica("CA").dispatcher.driver
+        assert "IR runs other code" in driver.rollout.why_not_to_finish((), driver.capabilities.differing)
+        assert not driver.rollout.why_not_to_finish(["IR"], driver.capabilities.differing)
+
+
+@pytest.mark.trio
+async def test_read_that_changes_the_state_fails_and_leaves_no_trace(autojump_clock, monkeypatch):
+    monkeypatch.setitem(SOURCES, "object", f"{SOURCES['object']}{PEEK}")
+    async with open_bank("object", 1) as sites:
+        assert await sites.pay("CA")
+        with pytest.raises(RuntimeError, match=r"Bank\.peek changed the state"):
+            await sites.at["CA"].peek()
+        assert await sites.paid("CA") == sites.told and sites.events["CA"].getvalue().count("read_changed_state") == 1
+
+
+@pytest.mark.trio
+async def test_only_a_class_that_asks_for_the_time_waits_while_the_clocks_are_disputed(autojump_clock, monkeypatch):
+    monkeypatch.setattr("epaxos.engine.cluster_clock.ClusterClock.is_disputed", lambda *_: is_disputed)
+    timed = SOURCES["object"].replace("self.paid[order] =", "epaxos.now(); self.paid[order] =")
+    for source in SOURCES["object"], timed:
+        monkeypatch.setitem(SOURCES, "object", source)
+        is_disputed = False
+        async with open_bank("object", 1) as sites:
+            is_disputed = True
+            assert await sites.pay("CA") == (source != timed)
+
+
+@pytest.mark.trio
+async def test_byte_order_mark_before_sql_is_skipped(autojump_clock):
+    async with open_bank("sqlite", 1) as sites:
+        await epaxos.sql(sites.at["CA"]).execute("\ufeff-- from a file\r\nINSERT INTO paid VALUES (1, 2)")
+        assert await sites.paid("CA") == {1: 2}

@@ -162,3 +162,38 @@ def test_database_machine_has_versions_with_any_order_of_bases(bases):
     assert isinstance(machine, epaxos.VersionedMachine) and machine.version_in_force == 2
     machine.version_in_force = 1
     assert machine.version_in_force == 1
+
+
+def test_idle_connection_is_replaced_unless_its_last_commit_is_missing(tmp_path):
+    with closing(Tally(tmp_path / "db")) as machine:
+        (guard := MarkGuard(machine)).start(machine.committed())
+        older = (tmp_path / "db").read_bytes()
+        for count in 1, 2:
+            machine.db.close()
+            guard.apply(b"add", is_query=False)
+            guard.commit(b"%d" % count)
+            machine.db.close()
+            assert guard.read(machine.get) == count
+        machine.db.close()
+        (tmp_path / "db").write_bytes(older)  # a standby that was behind
+        with pytest.raises(BrokenRule, match="has lost a transaction"):
+            guard.apply(b"add", is_query=False)
+
+
+def test_connection_with_a_write_in_it_is_not_replaced(tmp_path):
+    with closing(Tally(tmp_path / "db")) as machine:
+        (guard := MarkGuard(machine)).start(machine.committed())
+        guard.apply(b"add", is_query=False)
+        machine.db.close()
+        with pytest.raises(BrokenRule):
+            guard.commit(b"position")
+
+
+def test_view_fails_if_its_connection_was_replaced(tmp_path):
+    with closing(Tally(tmp_path / "db")) as machine:
+        (guard := MarkGuard(machine)).start(machine.committed())
+        view = guard.frozen_view()
+        machine.db.close()
+        with pytest.raises(ConnectionError, match="during a snapshot"):
+            list(view)
+        assert list(guard.frozen_view())

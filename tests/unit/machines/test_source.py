@@ -1,0 +1,116 @@
+"""The hash of a method's source: the edits that it sees, and those that it ignores."""
+
+import importlib
+import itertools
+import sys
+
+import pytest
+
+from epaxos.machines.source.search import NO_SOURCE, Source
+from epaxos.objects.schema import schema_of
+
+FILES = {
+    "__init__": "",
+    "rates": "BASE = 1\nUNUSED = 2\ndef tax(): return 3\n",
+    "starred": "STAR = 4\n",
+    "late": "LATE = 5\n",
+    "shop": """
+import logging
+from math import floor as rounded
+import epaxos
+from . import rates
+from .rates import BASE as FEE
+from .starred import *
+
+log, RATE, TABLE, amount = logging.getLogger(), "1.00", {}, 6
+TABLE["eu"] = 7
+if TABLE:
+    BONUS = 8
+else:
+    BONUS = 9
+
+def fee(cents):
+    return lambda method: method
+
+class Shop(epaxos.Replicated, transient=["cache"]):
+    def __init__(self):
+        self.total, self.cache = 10, 11
+
+    @epaxos.writes
+    @fee(12)
+    def add(self, amount, rate=RATE):
+        'A docstring.'
+        from .late import LATE
+        log.info("13 %s", amount)  # 14
+        print("15", len(TABLE))
+        log.info(self.count(16))
+        return rounded(amount * FEE + rates.tax() + STAR + LATE + TABLE["eu"] + BONUS)
+
+    def count(self, step):
+        self.total += 17
+
+    @epaxos.reads
+    def get(self):
+        return 18
+
+if __name__ == "__main__":
+    amount = 19
+""",
+}
+NUMBERS = itertools.count()
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Give a function that imports the class of a package, after a change of one text."""
+    monkeypatch.syspath_prepend(tmp_path)
+    before = set(sys.modules)
+
+    def load(old="", new=""):
+        (folder := tmp_path / f"release{next(NUMBERS)}").mkdir()
+        assert old in "".join(FILES.values())
+        for name, text in FILES.items():
+            (folder / f"{name}.py").write_text(text.replace(old, new))
+        importlib.invalidate_caches()
+        return importlib.import_module(f"{folder.name}.shop").Shop
+
+    yield load
+    for name in [each for each in sys.modules.keys() - before if each.startswith("release")]:
+        del sys.modules[name]
+
+
+def revision(cls):
+    return schema_of(cls).revisions["add"]
+
+
+def test_hash_sees_each_definition_that_the_method_names(load):
+    numbers = "BASE = 1", "return 3", "STAR = 4", "LATE = 5", "] = 7", "= 10", "fee(12", "count(16", "+= 17"
+    edits = [
+        *((each, f"{each}0") for each in numbers),
+        ('"1.00"', '"0.90"'),
+        ("floor", "ceil"),
+        ("if TAB", "if not TAB"),
+    ]
+    assert len({revision(load(*each)) for each in [(), *edits]}) == 1 + len(edits)
+
+
+def test_hash_ignores_all_else(load):
+    numbers = "UNUSED = 2", "{}, 6", ", 11", '"13', "# 14", '"15', "return 18", "amount = 19", "A docstring"
+    edits = [
+        *((each, f"{each}0") for each in numbers),
+        ("        return rounded(", "        pass\n        return rounded(\n"),
+    ]
+    assert {revision(load(*each)) for each in edits} == {revision(load())}
+
+
+def test_hash_is_that_of_the_files_when_the_class_was_defined(load, tmp_path):
+    expected, cls = revision(load()), load()
+    for name in "shop", "rates":
+        (tmp_path / cls.__module__.partition(".")[0] / f"{name}.py").write_text("")
+    assert revision(cls) == expected
+
+
+def test_method_without_source_has_a_fixed_hash():
+    names = {"__name__": "typed_in"}
+    exec("class Shop:\n def add(self): pass", names)
+    assert Source([names["Shop"]]).hash_of(names["Shop"], "add") == NO_SOURCE
