@@ -22,7 +22,7 @@ from epaxos.engine.snapshot.agreement import Agreement
 from epaxos.engine.snapshot.checks import Comparison
 from epaxos.engine.snapshot.copies import NUMBERS_MAX, SnapshotCopies
 from epaxos.engine.snapshot.store import Snapshots
-from epaxos.ids import Lane, PeerId
+from epaxos.ids import PeerId, ReplicaId
 from epaxos.messages import MAX_U64, Kept, Summed
 
 NO_SUM: Final = MAX_U64
@@ -57,7 +57,7 @@ class Disputes:
         self._me = epoch.lane
         self._sums = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
         self._totals = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
-        self._contradicted: dict[Lane, int] = {}
+        self._contradicted: dict[ReplicaId, int] = {}
         """For each voter whose sum has differed: the checkpoint at which that was last seen."""
         for each in self.own:
             self._count(self._me, each)
@@ -80,7 +80,7 @@ class Disputes:
         else:
             self.doubt = _OF_RESULTS if self._totals.is_disputed() else ""
 
-    def _count(self, lane: Lane | None, summed: Summed) -> None:
+    def _count(self, lane: ReplicaId | None, summed: Summed) -> None:
         for copies, digest in (self._sums, summed.interval), (self._totals, summed.total):
             if digest != NO_SUM:
                 copies.on_held(lane, Kept(number=summed.number, digest=digest, deleted=0))

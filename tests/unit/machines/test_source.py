@@ -22,7 +22,8 @@ from . import rates
 from .rates import BASE as FEE
 from .starred import *
 
-log, RATE, TABLE, amount = logging.getLogger(), "1.00", {}, 6
+log, RATE, TABLE = logging.getLogger(), "1.00", {}
+amount = 6
 TABLE["eu"] = 7
 if TABLE:
     BONUS = 8
@@ -95,7 +96,7 @@ def test_hash_sees_each_definition_that_the_method_names(load):
 
 
 def test_hash_ignores_all_else(load):
-    numbers = "UNUSED = 2", "{}, 6", ", 11", '"13', "# 14", '"15', "return 18", "amount = 19", "A docstring"
+    numbers = "UNUSED = 2", "amount = 6", ", 11", '"13', "# 14", '"15', "return 18", "amount = 19", "A docstring"
     edits = [
         *((each, f"{each}0") for each in numbers),
         ("        return rounded(", "        pass\n        return rounded(\n"),
