@@ -48,7 +48,7 @@ class VirtualSites:
     @asynccontextmanager
     async def open(cls, case, seed):
         """Raises Broken at the end if a replica has needed more memory than it has."""
-        config = Config.parse(_config_text(case, "127.0.0.1", "snapshot_step_bytes = 262144"))
+        config = Config.parse(_config_text(case, "127.0.0.1", "snapshot_step_bytes = 65536"))
         sizes = iter(case.sizes)
         with metering():
             async with (
