@@ -21,7 +21,7 @@ from epaxos.protocols.interface import NEVER
 RETRY_US: Final = 500_000
 """The pause before another checkpoint is proposed, if the last one has led to no snapshot."""
 WRITING_US: Final = 600_000_000
-"""The longest wait for a snapshot that was asked for."""
+"""The longest wait for a snapshot that was asked for, unless the request is urgent."""
 
 Outcome = int | Rejected | Unknown | Refused
 """The number of a checkpoint, the error of its command, or Refused if the state cannot be saved."""
@@ -39,11 +39,12 @@ class AskCheckpoint:
     """False to be answered as soon as the checkpoint counts. That is for a replica without a state to save, and for a
     caller that waits for the snapshots of a majority instead."""
     is_urgent: bool = False
-    """True to write at the speed of the disk meanwhile. See `UnthrottleSnapshot`."""
+    """True if the replica serves nobody until the answer. It then writes at the speed of the disk, however long that
+    takes: after a deadline the caller could only ask for another snapshot, which would be as slow."""
 
 
 class Requests(Sleeper):
-    """Follows each `AskCheckpoint` to its outcome. There are as many as callers wait, each for `WRITING_US` at most."""
+    """Follows each `AskCheckpoint` to its outcome. It holds one for each call, until that outcome."""
 
     def __init__(self, checkpoints: Checkpoints, submit: Callable[[Submit], None], now_us: Callable[[], int]) -> None:
         """`submit` takes commands as it does those of clients. `now_us` returns the time of the present turn."""
@@ -54,7 +55,8 @@ class Requests(Sleeper):
 
     def ask(self, item: AskCheckpoint) -> None:
         """Propose the first checkpoint. One that is under way does not do: an acknowledged write may come after it."""
-        request = _Request(item, self._now_us() + WRITING_US, self._checkpoints, self.look)
+        until_us = NEVER if item.is_urgent else self._now_us() + WRITING_US
+        request = _Request(item, until_us, self._checkpoints, self.look)
         self._open.append(request)
         self._propose(request)
 
