@@ -95,6 +95,7 @@ class Node:
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The incarnation that takes clients, with the nursery of its ports."""
         self._guests: list[Guest] = []
+        self._is_stopping = False
         self._has_stopped = False
         self._ending = trio.Event()
         self._has_ended = False
@@ -145,7 +146,7 @@ class Node:
             return
         guest = Guest(partial(server, self.live))
         self._guests.append(guest)
-        if self._serving is not None:
+        if self._serving is not None and not self._is_stopping:
             guest.start(*self._serving)
         try:
             await guest.wait()
@@ -163,6 +164,7 @@ class Node:
         """
         if self._replica is None or trio.current_effective_deadline() == -math.inf:
             return
+        self._is_stopping = True
         until_s = trio.current_time() + DRAIN_MAX_S
         # 1. Take no more clients, and answer those that wait. That may need a quorum, so the peers hear nothing yet.
         if self._serving is not None:
@@ -306,5 +308,8 @@ class Node:
         if other_code is not None and not driver.engine.snapshots.has_state:
             nursery.start_soon(await_remedy, driver, other_code)
         self._serving = driver, nursery
+        if self._is_stopping:  # the stop began during the load, and would not drain a port that opens now
+            driver.announce(is_stopping=True)
+            return
         for guest in self._guests:
             guest.start(driver, nursery)

@@ -17,6 +17,7 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.peers.links import MAX_STRANGERS
 from epaxos.runtime import system
+from epaxos.shell.driver import Driver
 from epaxos.shell.health import heap, memory_limit
 from epaxos.shell.ports.open_files import OWN_FILES
 from epaxos.testing.virtual.cluster import open_cluster
@@ -226,6 +227,38 @@ async def test_the_end_of_the_replica_drains_a_port_that_outlives_it(
         await trio.sleep(5)
         assert (job in received) == reads
         assert await Site(nursery, cluster.replicas["VA"]).ask("llen jobs") == b":%d\r\n" % (not reads)
+
+
+async def test_a_stop_that_begins_during_a_load_opens_no_port_afterwards(
+    autojump_clock, cluster_text, nursery, monkeypatch
+) -> None:
+    """A worker waits at the port. The next incarnation would pop its job, and end before it has delivered it."""
+
+    async def replay(driver, fetch_from, replay=Driver.replay):
+        loading.set()
+        await trio.sleep(1)
+        await replay(driver, fetch_from)
+
+    config, loading = small(cluster_text(3)), trio.Event()
+    listener = Listener(config.replica("IR").client)
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start("CA", "VA")
+        async with epaxos.open_replica(machine=Kv, **place(cluster, "IR")) as replica:
+            nursery.start_soon(partial(serve_clients, replica, [listener], limits=config.limits))
+            writer = await Site(nursery, cluster.replicas["CA"]).connect()
+            await ask(writer, "rpush jobs job")
+            cut_off(cluster, "IR")
+            await trio.sleep(30)
+            for _ in range(50):
+                await ask(writer, "set padding", bytes(8 * KIB))
+            monkeypatch.setattr(Driver, "replay", replay)
+            monkeypatch.setattr(replica, "_close_sessions", partial(trio.sleep, 2))
+            cluster.network.heal()
+            await loading.wait()
+            await connect_to(listener).send_all(words("blpop jobs 0"))
+        assert replica.incarnation == 2
+        assert await ask(writer, "llen jobs") == b":1\r\n"
+        nursery.cancel_scope.cancel()
 
 
 async def test_the_status_counts_the_clients_of_all_ports_that_serve(autojump_clock, cluster_text, nursery) -> None:
