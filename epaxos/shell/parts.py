@@ -117,6 +117,7 @@ class Parts(abc.ABC):
         "name",
         "next_change",
         "next_report",
+        "next_stop",
         "hosted",
         "hosts",
         "scratch",
@@ -202,6 +203,8 @@ class Parts(abc.ABC):
         """The tasks that wait until a peer next reports its status. Shutdown wakes them too."""
         self.next_change = trio.lowlevel.ParkingLot()
         """The tasks that wait for a peer's next report or the engine's next turn. Shutdown wakes them too."""
+        self.next_stop = trio.lowlevel.ParkingLot()
+        """The tasks that wait until a peer reports that it stops, or the voters or the gateways change."""
         self.front_ends = FrontEnds(self._wake_watchers)
 
     def _open_inbox(self) -> None:
@@ -270,11 +273,16 @@ class Parts(abc.ABC):
         self.membership.look()
         self.capabilities.look()
         self.hosts.look()
-        self._wake_watchers()
+        self.next_report.unpark_all()
+        self.next_change.unpark_all()
+        for peer in self.membership.roster.peers.values():
+            if peer.report.is_stopping:
+                self.next_stop.unpark_all()
 
     def _wake_watchers(self) -> None:
         self.next_report.unpark_all()
         self.next_change.unpark_all()
+        self.next_stop.unpark_all()
 
     @property
     def disk_id(self) -> str:

@@ -50,7 +50,12 @@ async def follow_stops(driver: Driver) -> None:
         needs_all = closing and front_ends.holds_elements
         voters = driver.membership.roster.others() if front_ends else ()
         driver.announce(relies_on=tuple(each.name for each in voters if needs_all or not each.report.is_stopping))
-        await (driver.next_change if closing else driver.next_report).park()
+        if closing:
+            await driver.next_change.park()
+        elif any(each.report.is_stopping for each in voters):  # its next report may say that it is back
+            await driver.next_report.park()
+        else:
+            await driver.next_stop.park()
 
 
 async def stay_while_needed(driver: Driver, until_s: float) -> None:

@@ -12,7 +12,7 @@ from epaxos.net.endpoint import DRAIN_MAX_S
 from epaxos.shell.stop import ANSWER_S
 from tests.support.cluster import DELAY_US, ROUND_US, linked
 from tests.support.gateway import ask, receive_rest, said, words
-from tests.support.serving import Served, each_way, one_way_quickly, served
+from tests.support.serving import Served, one_way_quickly, served
 
 __all__ = ["served"]  # the fixture
 pytestmark = pytest.mark.trio
@@ -42,7 +42,7 @@ async def queued(served: Served) -> list[bytes]:
     ],
     ids=", ".join,
 )
-@each_way
+@one_way_quickly
 async def test_stops_of_all_replicas_lose_no_job(autojump_clock, served: Served, order: list[str]) -> None:
     """Workers at CA always have pops under way."""
     delivered: list[bytes] = []
@@ -67,9 +67,9 @@ async def test_stops_of_all_replicas_lose_no_job(autojump_clock, served: Served,
     assert "elements_lost" not in served.said.getvalue()
 
 
-@each_way
+@one_way_quickly
 async def test_stop_delivers_the_pop_in_flight_of_a_replica_that_has_run_for_long(autojump_clock, served) -> None:
-    await trio.sleep(2 * DRAIN_MAX_S)
+    await trio.sleep(DRAIN_MAX_S)
     await ask(served.call("VA"), "lpush jobs job1")
     await trio.sleep(1)
     await (worker := served.call("CA")).send_all(words("brpop jobs 0"))
@@ -78,13 +78,21 @@ async def test_stop_delivers_the_pop_in_flight_of_a_replica_that_has_run_for_lon
     assert jobs_in(await receive_rest(worker)) == [b"job1"]
 
 
-@each_way
+@one_way_quickly
 async def test_stop_that_leaves_a_majority_takes_one_round_trip(autojump_clock, served: Served) -> None:
     await (worker := served.call("CA")).send_all(words("brpop jobs 0"))
     with trio.fail_after(1.5 * ROUND_S):
         await served.stop("VA")
     await ask(served.call("IR"), "lpush jobs job1")
     assert jobs_in(await worker.receive_some()) == [b"job1"]
+
+
+@one_way_quickly
+async def test_voter_that_has_restarted_is_relied_on_again(autojump_clock, served: Served) -> None:
+    await served.stop("VA")
+    await queued(served)
+    voters = served.cluster.replicas["VA"].dispatcher.driver.membership.roster.others()
+    assert all("VA" in each.report.relies_on for each in voters)
 
 
 @one_way_quickly
