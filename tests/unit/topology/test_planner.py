@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -161,3 +162,11 @@ def test_a_flexible_quorum_is_faster_and_survives_less() -> None:
     ] * 4
     assert (small["clients_us"][small["leader"]], small["survives"]) == (GRYFF.nearest(small["leader"])[0][0], 1)
     assert "paxos, quorum 2" in CliRunner().invoke(cli, line).output
+
+
+def test_a_local_search_places_a_flexible_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+    matrix = load("gryff5")
+    search = partial(plan, matrix, dict.fromkeys(matrix.sites, 1.0), sizes=[4], protocols=["paxos"])
+    best = search()[0]
+    monkeypatch.setattr("epaxos.topology.planner.PLACEMENTS_MAX", 1)
+    assert best.commit_quorum == 2 and search()[0] == replace(best, exhaustive=False)
