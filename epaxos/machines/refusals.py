@@ -7,9 +7,9 @@ own, so that one which cannot be encoded costs no other.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import cbor2
 
@@ -40,12 +40,23 @@ def decode(data: bytes) -> Refused:
         return Refused(data.decode())
     text, classes, args, attributes = cbor2.loads(data[len(_NAMED) :])
     known = {_name(each): each for each in _subclasses(Refused)}
-    kind = next((known[name] for name in map(tuple, classes) if name in known), Refused)
-    error = Exception.__new__(kind)
-    error.args = (text.decode(),)
-    if args and _name(kind) == tuple(classes[0]):  # a base may make another text of the same arguments
-        error.args = cbor2.loads(args)
+    error = Refused(text.decode())
+    for at, name in enumerate(map(tuple, classes)):
+        with suppress(KeyError, TypeError, ValueError):
+            # A base may make another text of the same arguments.
+            error = _made(known[name], cbor2.loads(args) if args and not at else error.args)
+            break
     vars(error).update({name: cbor2.loads(value) for name, value in attributes.items()})
+    return error
+
+
+def _made(kind: type[Refused], args: Sequence[object]) -> Refused:
+    """Return an instance. Of two built-in bases, such as `OSError`, only the one with its layout can make it."""
+    layout: Any = kind
+    while layout.__module__ != "builtins":
+        layout = layout.__base__
+    error: Refused = layout.__new__(kind, *args)
+    layout.__init__(error, *args)
     return error
 
 

@@ -158,6 +158,8 @@ class Parts(abc.ABC):
         self.memory = MemoryLimit(config.limits.memory_bytes, log, has_default=can_delete)
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None
+        if self.hosted is not None:  # the engine hears of the version only after its replay
+            self.hosted.rise(mounted.peer_records.agreed)
         """The adapter through which the engine runs a program's own machine."""
         self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store

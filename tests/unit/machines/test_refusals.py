@@ -43,6 +43,27 @@ def test_a_class_that_the_caller_lacks_arrives_as_its_base():
     assert (type(error), str(error), error.version) == (Stale, "the order is at version 7", 7)
 
 
+def test_a_refusal_may_have_a_second_built_in_base():
+    class Denied(epaxos.Refused, PermissionError):
+        pass
+
+    error = refusals.decode(refusals.encode(Denied("not yours"), names_class=True))
+    assert (type(error), str(error)) == (Denied, "not yours")
+
+
+@pytest.mark.trio
+async def test_a_retry_after_a_restart_gets_the_subclass(autojump_clock):
+    async with open_test_cluster(Orders) as cluster:
+        resume = None
+        for _ in range(2):
+            async with cluster.replicas["CA"].session(resume=resume, close=False) as session:
+                resume = session.id, 0
+                with pytest.raises(Stale):
+                    await session.propose(b"ship", number=session.take())
+            await cluster.stop("CA")
+            await cluster.start("CA")
+
+
 def test_a_refusal_is_plain_text_until_the_cluster_can_read_more():
     assert refusals.encode(Stale(version=7), names_class=False) == b"the order is at version 7"
 
