@@ -9,13 +9,14 @@ import epaxos
 from epaxos.backup.file import open_backup, verify
 from epaxos.config import Config
 from epaxos.engine.apply import applied_log
-from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.snapshot.store import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
+from epaxos.observe.health import Health
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import KIB, running, small, until
-from tests.support.plain_log import append
+from tests.support.plain_log import append, replace_disk
 
 pytestmark = pytest.mark.trio
 
@@ -166,6 +167,51 @@ async def test_a_repair_drops_a_damaged_part_of_a_fetched_history(autojump_clock
         driver.post(Damaged(part_key(number, parts[0])))
         await until(lambda: driver.engine.repair.repaired)
         assert first < history.first_checkpoint < number
+
+
+async def test_the_results_of_a_diverged_state_reach_no_new_disk(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        ca = cluster.replicas["CA"]
+        await count(ca, 1)
+        await cluster.replicas["VA"].barrier()
+        cluster.machines["VA"].count += 100
+        await count(ca, 1)
+        await ca.snapshot(fresh=True)
+        await count(ca, 1)
+        await cluster.ended("VA")
+        disk = cluster.disks["VA"]
+        with disk.open(disk._owner, map_bytes=1 << 30) as mounted:
+            mounted.store.write(reset_records(mounted.store))
+        for _ in range(2):  # the fetch ends the first start
+            cluster.launch("VA")
+            await trio.sleep(60)
+        with pytest.raises(epaxos.LogTruncated, match="repair"):
+            await outcomes(cluster.replicas["VA"])
+        assert "VA" in Health.of([each.status() for each in cluster.replicas.values()]).faults
+        cluster._machine_for = lambda name: Counter
+        for name in ("CA", "IR", "VA"):
+            await replace_disk(cluster, name)
+            assert await outcomes(cluster.replicas[name]) == counted(3)
+
+
+async def test_a_replica_that_catches_up_writes_applied_records_of_about_a_page(autojump_clock):
+    class Wordy(epaxos.VersionedMachine):
+        machine_version = 2
+
+        def apply(self, command):
+            return command * 50_000
+
+    async with open_test_cluster(Wordy) as cluster:
+        commands = [bytes([number]) for number in range(40)]
+        for command in commands:
+            await cluster.replicas["CA"].propose(command, writes=[b"k"])
+        await cluster.replace_disk("IR")
+        await cluster.stop("IR")
+        await cluster.start("IR")
+        ir = cluster.replicas["IR"]
+        assert await outcomes(ir) == [(command * 50_000, False, 2) for command in commands]
+        records = ir.dispatcher.driver.store.scan(applied_log.APPLIED, applied_log.APPLIED_END)
+        assert max(len(value) for _, value in records) < 400_000
 
 
 async def alone(config, data, work):
