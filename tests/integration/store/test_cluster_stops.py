@@ -35,12 +35,11 @@ async def queued(served: Served) -> list[bytes]:
 @pytest.mark.parametrize(
     "order",
     [
-        ["VA IR CA"],
-        ["VA", "IR", "CA"],
-        pytest.param(["VA IR", "CA"], marks=pytest.mark.slow),
-        pytest.param(["VA", "IR CA"], marks=pytest.mark.slow),
+        pytest.param(["VA IR CA"], id="together"),
+        pytest.param(["VA", "IR", "CA"], id="in_turn"),
+        pytest.param(["VA IR", "CA"], id="the_workers_last", marks=pytest.mark.slow),
+        pytest.param(["VA", "IR CA"], id="two_last", marks=pytest.mark.slow),
     ],
-    ids=", ".join,
 )
 @one_way_quickly
 async def test_stops_of_all_replicas_lose_no_job(autojump_clock, served: Served, order: list[str]) -> None:
