@@ -13,7 +13,8 @@ There are no links before that, so the hellos carry three steps:
    too. It joins as a learner, like any voter that has lost its disk.
 
 A cluster below `UNIQUE_ID_VERSION` has its name as its id, and may have begun with a majority. Its late sites take the
-id and the disks from any voter, and link at once.
+id and the disks from any voter, and link at once. A new cluster gets such an id if a voter or its directory is older.
+A directory that stores it withdraws its agreement to newer cluster versions, or it would finish the peers' upgrade.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Final
 from epaxos.observe.health import BOOTSTRAPPING
 from epaxos.peers.hello import Hello, foreign
 from epaxos.peers.roster import Roster
-from epaxos.storage.identity import UNIQUE_ID_VERSION, PeerRecord, PeerRecords, new_cluster_id
+from epaxos.storage.identity import OLDEST_VERSION, UNIQUE_ID_VERSION, PeerRecord, PeerRecords, new_cluster_id
 
 NOT_YET: Final = "the new cluster waits for its other voters"
 """The refusal of a link before step 3. It is not a fault, so it is not logged."""
@@ -66,8 +67,19 @@ class Bootstrap:
         """The value of `Hello.proposal`."""
         if not self.is_waiting or self.unreached:
             return ""
+        if self.cluster_id:
+            return self.cluster_id
+        has_older = any(each.proposal == each.cluster or not each.is_waiting for each in self._heard.values())
+        if has_older or self._peer_records.agreed < UNIQUE_ID_VERSION:
+            return self._me.cluster
         hellos = self._heard | {self._me.name: self._me}
-        return self.cluster_id or new_cluster_id(hellos[name].disk for name in self._names)
+        return new_cluster_id(hellos[name].disk for name in self._names)
+
+    @property
+    def agreed(self) -> int:
+        """The value of `Hello.agreed`. Peers store it, so it must hold even if step 2 withdraws an agreement."""
+        is_final = self.cluster_id or not self.is_waiting
+        return self._peer_records.agreed if is_final else min(self._peer_records.agreed, OLDEST_VERSION)
 
     def hear(self, theirs: Hello, *, is_acceptable: bool) -> None:
         """Take note of any hello."""
@@ -98,8 +110,7 @@ class Bootstrap:
             cluster_id = theirs.home
             disks = {name: record.disk for name, record in shown.items()}
         elif self.proposal and not self._dissenting():
-            versions = self._peer_records.agreed, *(each.agreed for each in self._heard.values())
-            cluster_id = self.proposal if min(versions) >= UNIQUE_ID_VERSION else self._me.cluster
+            cluster_id = self.proposal
             disks = {name: each.disk for name, each in self._heard.items()}
         else:
             return

@@ -197,11 +197,27 @@ async def test_older_cluster_keeps_its_name_as_id_and_takes_its_late_site(autoju
     assert ids(idle) == {idle.config.cluster}
 
 
+@pytest.mark.parametrize("calls", [[], [("IR", "CA"), ("IR", "VA")]])
+async def test_late_site_does_not_finish_an_upgrade(autojump_clock, idle, monkeypatch, calls):
+    for name in "CA", "VA":
+        idle.disks[name].agreed = OLDEST_VERSION
+    await start_early(idle, "CA", "VA")
+    refuse_calls(idle, monkeypatch, *calls)
+    await idle.start("IR")
+    await trio.sleep(5)
+    assert ids(idle) == {idle.config.cluster}
+    assert [disk.agreed for disk in idle.disks.values()] == [OLDEST_VERSION] * 3, "each can go back"
+    assert idle.replicas["CA"].finish_upgrade() == ""
+    await until(lambda: idle.disks["IR"].agreed > OLDEST_VERSION)
+
+
 async def test_directory_of_an_older_release_gives_a_new_cluster_its_name_as_id(autojump_clock, idle):
     idle.disks["VA"].agreed = OLDEST_VERSION
     await idle.start()
     assert await put(idle, "CA") == 1
+    await linked(idle)
     assert ids(idle) == {idle.config.cluster}
+    assert [disk.agreed for disk in idle.disks.values()] == [OLDEST_VERSION] * 3
 
 
 @pytest.mark.parametrize("n", [1, 2])
