@@ -175,7 +175,8 @@ async def _finish(sites: Sites) -> None:
             return
         learners = [host for host in sites.voters if remedy.is_learner(host)]
         demand(sites.emptied or not learners, "a voter with its first directory is a learner")
-        if 2 * len(learners) < len(sites.voters):
+        lost = [host for host in sites.voters if host in learners or not host.has_met]
+        if 2 * len(lost) < len(sites.voters):
             for host in learners:
                 await remedy.replace(sites, host)
         elif any("empty all directories" in _why_not_ready(host) for host in learners):
