@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, Protocol as Interface
 
 from epaxos.engine.batching.pressure import MemoryFull, Pressure
+from epaxos.engine.core import Engine
 from epaxos.ids import PeerId
 from epaxos.observe.log import Log
 from epaxos.shell.health import heap
@@ -95,10 +96,10 @@ class MemoryLimit:
         self._is_on = self._has_default or setting_bytes > 0
         self._measure_s = self._limits_s = self._survey_s = 0.0
 
-    def look(self, awaits_snapshot: bool = False) -> bool:
+    def look(self, engine: Engine | None = None) -> bool:
         """Measure, unless that was done a moment ago. Return True if there is a new `input`.
 
-        The replica counts as full while it `awaits_snapshot`. See `MemoryPressure.awaits_snapshot`.
+        The replica counts as full while its `engine` awaits a snapshot.
         """
         now_s = time.monotonic()
         if now_s < self._measure_s:
@@ -129,8 +130,8 @@ class MemoryLimit:
             self._make_room()
         self.announced_bytes = _rounded(self._free_bytes)
         before = self.pressure
-        self._awaits_snapshot = awaits_snapshot
-        self.pressure = Pressure.FULL if awaits_snapshot else self._level()
+        self._awaits_snapshot = engine is not None and engine.awaits_snapshot
+        self.pressure = Pressure.FULL if self._awaits_snapshot else self._level()
         if self.pressure is before:
             return (self.limit_bytes, self.announced_bytes) != told
         if self.pressure:
