@@ -41,8 +41,8 @@ PURE = SimpleNamespace(**{name[3:]: value for name, value in vars(packing).items
 
 
 VERSIONS = [pytest.param(PURE, id="pure")]
-if importlib.util.find_spec("epaxos._ext.batch"):
-    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.batch"), id="compiled"))
+if importlib.util.find_spec("epaxos._ext.packing"):
+    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.packing"), id="compiled"))
 both = pytest.mark.parametrize("version", VERSIONS)
 
 
