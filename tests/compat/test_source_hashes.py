@@ -5,8 +5,8 @@ Otherwise a start after `kill -9` would refuse unedited code. It needs no pytest
     python -m tests.compat.test_source_hashes
 """
 
-from epaxos.machines.source.search import Source
 from epaxos.objects.schema import schema_of
+from epaxos.sqlite.revisions import revision_of
 from tests.support.releases import module_of
 
 PROGRAM = r'''
@@ -74,8 +74,8 @@ class Bank(epaxos.SqliteMachine):
         return execute(f"SELECT {LIMIT:d}", command)[0][0]
 '''
 PINNED = {
-    "label": "2+07b588f8.62c79cd1(0)",
-    "sort": "1+07b588f8.06ae6eb8()",
+    "label": "2+07b588f8.4c5d472c(0)",
+    "sort": "1+07b588f8.38d63f8d()",
     "visits.add": "1+07b588f8.00000000()",
     "run": "11dde4b7",
 }
@@ -83,7 +83,7 @@ PINNED = {
 
 def hashes():
     module = module_of(PROGRAM)
-    return schema_of(module.Shop).revisions | {"run": Source([module.Bank]).hash_of(module.Bank, "run")}
+    return schema_of(module.Shop).revisions | {"run": revision_of(module.Bank).source}
 
 
 def test_hashes_are_those_that_logs_have():

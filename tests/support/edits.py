@@ -29,9 +29,9 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.machines.source.search import Source
 from epaxos.objects import proxy
 from epaxos.objects.schema import schema_of
+from epaxos.sqlite.revisions import revision_of
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.order import draw_order_from
 from tests.support.cluster import History, place, set_world
@@ -220,7 +220,7 @@ class Sites:
         """Return the release that has made the call in a refusal."""
         source = re.search(r"source (\w{8})", refusal)[1]
         for release, cls in self._classes.items():
-            own = schema_of(cls).revisions["pay"] if self.kind == "object" else Source([cls]).hash_of(cls, "run")
+            own = schema_of(cls).revisions["pay"] if self.kind == "object" else revision_of(cls).source
             if source in own:
                 return release
         raise AssertionError(refusal)

@@ -28,11 +28,12 @@ from epaxos.messages import MAX_U64, Kept, Summed
 NO_SUM: Final = MAX_U64
 _OF_STATES: Final = (
     "its state and its results differ from a voter's, and no majority agrees with it. Start any voter that is down. "
-    "Otherwise remove the cause, and run `epaxos reset-state --force` at the voters that you distrust"
+    "Otherwise remove the cause, stop all voters that you distrust, and then run `epaxos reset-state --force` at each"
 )
 _OF_RESULTS: Final = (
     "its results differ from a voter's, and no majority agrees with it. Start any voter that is down. Otherwise "
-    "correct `apply` or the keys of its commands, and restart this replica, on a new database if it has one"
+    "correct `apply`, and restart this replica, on a new database if it has one. If commands have named too few keys, "
+    "replace this replica by a new member whose `source` you trust"
 )
 
 
@@ -59,6 +60,8 @@ class Disputes:
         self._totals = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
         self._contradicted: dict[ReplicaId, int] = {}
         """For each voter whose sum has differed: the checkpoint at which that was last seen."""
+        self._outvoted: set[ReplicaId] = set()
+        self.unsent.extend(self.own)
         for each in self.own:
             self._count(self._me, each)
 
@@ -78,7 +81,15 @@ class Disputes:
         if self._snapshots.manifests:
             self.compare(is_withdrawal=False)
         else:
-            self.doubt = _OF_RESULTS if self._totals.is_disputed() else ""
+            self._compare_totals(summed.number)
+
+    def _compare_totals(self, number: int) -> None:
+        """A voter that a majority has outvoted runs on, and its later totals differ too. Those raise no doubt."""
+        totals = self._totals
+        if totals.is_agreed(number) and not totals.is_disputed():
+            self._outvoted = set(totals.dissenters())
+        is_in_doubt = totals.is_disputed() and not self._outvoted.issuperset(totals.dissenters())
+        self.doubt = _OF_RESULTS if is_in_doubt else ""
 
     def _count(self, lane: ReplicaId | None, summed: Summed) -> None:
         for copies, digest in (self._sums, summed.interval), (self._totals, summed.total):

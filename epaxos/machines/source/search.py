@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import inspect
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ _NAMED_FIRST: Final = ("__new__", "__init__", "__post_init__")
 class _Scope:
     """The definitions in a module, a class or a function, by name."""
 
-    def __init__(self, block: Iterable[ast.AST], program: Program, package: str, outer: _Scope | None = None) -> None:
+    def __init__(self, block: Sequence[ast.AST], program: Program, package: str, outer: _Scope | None = None) -> None:
         self.program = program
         self.package = package
         self.outer = outer
@@ -42,6 +42,10 @@ class _Scope:
         if node not in self._inner:
             self._inner[node] = _Scope(node.body, self.program, self.package, self)
             self._inner[node].is_class = isinstance(node, ast.ClassDef)
+            for later in self.names[node.name]:  # as `Ledger.FEE = 1`
+                for target in getattr(later, "targets", ()):
+                    if isinstance(target, ast.Attribute):
+                        self._inner[node].names.setdefault(target.attr, []).append(later)
         return self._inner[node]
 
     def seen_by(self, statement: ast.AST) -> Iterator[_Scope]:
@@ -83,9 +87,9 @@ class Source:
         *outer, name = value.__qualname__.replace(".<locals>", "").split(".")
         scopes = list(filter(None, [self.module(program, str(value.__module__))]))
         for step in outer:
-            nodes = [(scope, node) for scope in scopes for node in scope.names.get(step, ())]
+            nodes = [(scope, node) for scope in scopes for node in scope.names.get(step, ()) if _is_called(node, step)]
             scopes = [scope.inner(node) for scope, node in nodes if isinstance(node, (ast.ClassDef, *FUNCTIONS))]
-        return [(scope, node) for scope in scopes for node in scope.names.get(name, ())]
+        return [(scope, node) for scope in scopes for node in scope.names.get(name, ()) if _is_called(node, name)]
 
     def _classes(self, program: Program, cls: type) -> list[_Scope]:
         return [scope.inner(node) for scope, node in self._defining(program, cls) if isinstance(node, ast.ClassDef)]
@@ -204,7 +208,11 @@ class _Search:
         if origin is not None:
             self._look_up(origin, alias.name)
         elif not modules:
-            self._words.add(f"{bound_by(alias)}={names[-1]}")
+            self._words.add(f"{bound_by(alias)}={getattr(node, 'module', '')}.{alias.name}")
+
+
+def _is_called(node: ast.AST, name: str) -> bool:
+    return getattr(node, "name", "") == name
 
 
 def _origin(scope: _Scope, node: ast.ImportFrom) -> str:

@@ -7,7 +7,7 @@ import functools
 import hashlib
 import re
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
@@ -142,17 +142,51 @@ def _within(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
         left += () if isinstance(node, _SCOPES) else ast.iter_child_nodes(node)
 
 
-def definitions(block: Iterable[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
-    """Yield each name that a block binds or changes, with the statement that does so. `import *` binds `*`."""
+def definitions(block: Sequence[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
+    """Yield each name that a block binds or changes, with a statement that does so. `import *` binds `*`."""
+    found = list(_bindings(block))
+    yield from found
+    functions = {name: node for name, node in found if isinstance(node, FUNCTIONS)}
+    own = {name for name, _ in found} - {name for name, node in found if isinstance(node, IMPORTS)}
+    for statement in dict.fromkeys(node for _, node in found) | dict.fromkeys(block):
+        for callee in _callees(statement):
+            if isinstance(callee, ast.Attribute) and _root(callee) in own:  # as `@fee.register`
+                yield _root(callee), statement
+            elif isinstance(callee, ast.Name) and callee.id in functions:  # as `@rule`, which fills `RULES`
+                yield from ((name, statement) for name in _changed_by(functions[callee.id]))
+
+
+def _bindings(block: Iterable[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
     for statement in block:
         if isinstance(statement, (*FUNCTIONS, ast.ClassDef)):
             yield statement.name, statement
         elif isinstance(statement, IMPORTS):
             yield from ((bound_by(each), statement) for each in statement.names)
-        elif any(isinstance(each, (*FUNCTIONS, ast.ClassDef, *IMPORTS)) for each in _within([statement])):
-            yield from definitions(ast.iter_child_nodes(statement))
-        elif isinstance(statement, ast.stmt) and not _is_idle(statement):
-            yield from ((name, statement) for name in {_changed(each) for each in _within([statement])} - {""})
+        elif not any(isinstance(each, (*FUNCTIONS, ast.ClassDef, *IMPORTS)) for each in _within([statement])):
+            names = {_changed(each) for each in _within([statement])} - {""}
+            yield from ((name, statement) for name in names if not _is_idle(statement))
+        elif isinstance(statement, ast.If):
+            for branch, holds in (statement.body, True), (statement.orelse, False):
+                for name, node in _bindings(branch):
+                    yield name, node
+                    inner = [] if isinstance(node, ast.ClassDef) else [node]
+                    yield name, ast.If(ast.Tuple([statement.test, ast.Constant(holds)]), inner, [])  # type: ignore[arg-type]
+        else:
+            yield from _bindings(ast.iter_child_nodes(statement))
+
+
+def _callees(statement: ast.AST) -> list[ast.expr]:
+    """Return the decorators of a definition, or the function of a statement that is a call."""
+    is_call = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call) and not _is_idle(statement)
+    calls = [vars(statement)["value"]] if is_call else getattr(statement, "decorator_list", [])
+    return [each.func if isinstance(each, ast.Call) else each for each in calls]
+
+
+def _changed_by(function: ast.AST) -> set[str]:
+    """Return the names from outside that a function, or one in it, changes."""
+    nodes = list(ast.walk(function))
+    local = frozenset().union(*(_bound_in(each) for each in nodes if isinstance(each, _SCOPES)))
+    return {_changed(each) for each in nodes} - local - {""}
 
 
 def bound_by(alias: ast.alias) -> str:
@@ -166,6 +200,10 @@ def _changed(node: Any) -> str:
         node = node.value.func
     elif not isinstance(getattr(node, "ctx", None), ast.Store):
         return ""
+    return _root(node)
+
+
+def _root(node: Any) -> str:
     while isinstance(node, ast.Attribute | ast.Subscript):
         node = node.value
     return getattr(node, "id", "")

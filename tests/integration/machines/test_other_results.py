@@ -10,7 +10,7 @@ import trio
 
 import epaxos
 from tests.support.cluster import running, small, until
-from tests.support.members import reset
+from tests.support.members import reset, wipe
 from tests.support.tills import Till
 
 pytestmark = pytest.mark.trio
@@ -102,6 +102,28 @@ async def test_start_accepts_a_result_in_another_order(autojump_clock, cluster_t
         assert not await refusal(cluster, Chatty, "CA") and list(cluster.machines["CA"].balances) == ["ann", "zoe"]
 
 
+async def test_start_accepts_a_pickle_of_a_loaded_state(autojump_clock, cluster_text):
+    class Pickles(Ledger):
+        def apply(self, command):
+            return pickle.dumps({"status": "ok", "order": self.balances.setdefault("ann", {"status": 1})})
+
+    async with running(small(cluster_text(1)), Pickles) as cluster:
+        await pay(cluster)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await pay(cluster)
+        assert not await refusal(cluster, Pickles, "CA")
+
+
+async def test_first_replay_gives_an_older_record_its_checksums(autojump_clock, cluster_text, monkeypatch):
+    async with running(small(cluster_text(1)), Unsaved) as cluster:
+        with monkeypatch.context() as older:
+            older.setattr("epaxos.engine.apply.results.Results.take", lambda self: [])
+            await pay(cluster)
+            await cluster.stop()
+        assert not await refusal(cluster, Unsaved, "CA")
+        assert await refusal(cluster, booking(Unsaved, itertools.repeat(9)), "CA")
+
+
 async def test_new_database_is_not_filled_with_other_results(autojump_clock, cluster_text, tmp_path):
     class Doubling(Till):
         def apply(self, command):
@@ -191,7 +213,24 @@ async def test_machine_without_save_compares_its_results(autojump_clock, cluster
         await pay(cluster)
         await until(lambda: in_doubt(cluster) == ["VA"])
         assert await pay(cluster) == b"20" and not cluster.replicas["CA"].status()["checkpoints"]["snapshot_failure"]
+        await cluster.stop("IR")
+        await cluster.replicas["CA"].dispatcher.checkpoint(awaits_snapshot=False)
+        await trio.sleep(1)
+        assert in_doubt(cluster) == ["VA"], "a voter that was outvoted raises no doubt"
+        await cluster.start("IR")
         accept(monkeypatch, await refusal(cluster, Unsaved, "VA"))
         assert not await refusal(cluster, Unsaved, "VA")
         await trio.sleep(2)
         assert await pay(cluster, "VA") == b"30" and not cluster.events("CA", "snapshot_failed")
+
+
+async def test_new_member_ends_the_doubt_of_a_machine_without_save(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
+        for amount, name in enumerate(("VA", "IR"), 1):
+            cluster.machines[name].balances["ann"] = amount
+        await pay(cluster)
+        await until(lambda: len(in_doubt(cluster)) == 3)
+        await wipe(cluster, "IR")
+        await cluster.replicas["CA"].replace_member("IR")
+        await until(lambda: "IR" in cluster.replicas and in_doubt(cluster) == ["VA"])
+        assert await pay(cluster) == b"20"

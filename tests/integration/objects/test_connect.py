@@ -292,15 +292,13 @@ def test_a_call_whose_result_a_worker_could_not_read_has_no_effect(tmp_path):
             assert office.sell()[0].gate.name == "B"
 
 
-def test_a_replica_warns_at_its_start_of_a_state_that_it_could_not_save(tmp_path, caplog):
+def test_replicate_refuses_a_state_that_it_could_not_save(tmp_path):
     class Files(Desk):
         def __init__(self):
             self.drawn: list[range] = []
 
-    file, log = write_file(tmp_path), logging.getLogger("desk")
-    with epaxos.replicate(Files, file, "CA", data=tmp_path / "CA", log=log) as files:
-        assert files.count() == 0
-    assert "Files.drawn may hold a range" in caplog.text
+    with pytest.raises(TypeError, match=r"Files\.drawn may hold a range"):
+        epaxos.replicate(Files, write_file(tmp_path), "CA", data=tmp_path / "CA")
 
 
 def test_a_replica_takes_calls_only_if_it_says_so_and_its_directory_names_connect(tmp_path):

@@ -15,7 +15,7 @@ FILES = {
     "starred": "STAR = 4\n",
     "late": "LATE = 5\n",
     "shop": """
-import logging
+import functools, logging
 from math import floor as rounded
 import epaxos
 from . import rates
@@ -29,6 +29,30 @@ if TABLE:
     BONUS = 8
 else:
     BONUS = 9
+
+try:
+    from .local_settings import LOCAL
+except ImportError:
+    LOCAL = 20
+if RATE == 21:
+    def chosen(): return 22
+else:
+    def chosen(): return 23
+
+RULES = {}
+def rule(function):
+    RULES[function] = 0
+    return function
+
+@rule
+def registered(): return 24
+rule(25)
+
+@functools.singledispatch
+def priced(value): ...
+
+@priced.register(int)
+def _(value): return 26
 
 def fee(cents):
     return lambda method: method
@@ -48,11 +72,13 @@ class Shop(epaxos.Replicated, transient=["cache"]):
         return rounded(amount * FEE + rates.tax() + STAR + LATE + TABLE["eu"] + BONUS)
 
     def count(self, step):
-        self.total += 17
+        self.total += 17 + LOCAL + chosen() + len(RULES) + priced(step) + self.LATER
 
     @epaxos.reads
     def get(self):
         return 18
+
+Shop.LATER = 27
 
 if __name__ == "__main__":
     amount = 19
@@ -86,6 +112,7 @@ def revision(cls):
 
 def test_hash_sees_each_definition_that_the_method_names(load):
     numbers = "BASE = 1", "return 3", "STAR = 4", "LATE = 5", "] = 7", "= 10", "fee(12", "count(16", "+= 17"
+    numbers += "= 20", "== 21", "return 22", "return 23", "return 24", "rule(25", "return 26", "= 27"
     edits = [
         *((each, f"{each}0") for each in numbers),
         ('"1.00"', '"0.90"'),
