@@ -120,7 +120,7 @@ jobs:
           path: dist/
           if-no-files-found: error
 
-  # The three jobs below have not run yet. docs/reference/platforms.md says so, until they have.
+  # The three jobs below have not run yet. Once they have, update the table of docs/reference/platforms.md.
   laptop:
     strategy:
       fail-fast: false
