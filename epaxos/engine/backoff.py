@@ -1,4 +1,4 @@
-"""The pause between the checkpoints that a lack of disk space or of memory asks for."""
+"""The pause between checkpoints that are meant to free disk space or memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PAUSE_US_MAX: Final = 600_000_000
 class Backoff:
     """A pause that doubles while checkpoints do not help.
 
-    Every replica writes its whole state at each of them, and another program may keep one disk full for days.
+    Every replica writes its whole state at each checkpoint, and another program may keep one disk full for days.
     """
 
     def __init__(self, least_us: int = PAUSE_US_MIN) -> None:
@@ -23,7 +23,7 @@ class Backoff:
         self._pause_us = 0
 
     def take(self, now_us: int) -> bool:
-        """Return True if the pause is over, and then begin the next."""
+        """Return True if the pause is over, and then begin the next pause."""
         if now_us < self._asked_us + max(self._pause_us, self._least_us):
             return False
         self._asked_us = now_us
@@ -31,5 +31,5 @@ class Backoff:
         return True
 
     def reset(self) -> None:
-        """Return to the shortest pause, since the last checkpoint has helped or the next one will."""
+        """Return to the shortest pause, since the last checkpoint has freed space or the next one is likely to."""
         self._pause_us = 0

@@ -1,4 +1,6 @@
-"""Stores the point of compaction, and deletes the log before it: all kinds of records, in any epoch, at one pace.
+"""Deletes the compacted log: records of all kinds and all epochs, at one pace.
+
+The *point of compaction* is the place in the log up to which a snapshot has replaced the records.
 
 `Retention` moves the point of compaction in memory. The eraser then writes the record of that point, and begins to
 delete. That record must never reach the disk after a deletion. Otherwise a power cut could leave a replica that offers
@@ -8,8 +10,8 @@ To delete everything at once would make one long write, and every command would 
 instance for each `LOGGED_BYTES` by which the log grows, and `limits.erased_entries` more every `STEP_US`.
 
 An *epoch* is a period with one protocol and one set of voters. The point of compaction may stay in an epoch that has
-ended for as long as `limits.log_bytes` takes to fill. If its records waited until compaction has passed the whole
-epoch, the disk would hold twice that limit.
+ended for as long as `limits.log_bytes` takes to fill. If that epoch's records were deleted only once compaction has
+passed all of them, the disk would hold twice that limit.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ are compacted, and then a bulk load writes instances of 1 MB. If each of those p
 would grow by many gigabytes before the first large instance is deleted.
 """
 STEP_US: Final = 100_000
-"""The time between two steps that need no growth of the log. They free the disk of an idle or a full replica."""
+"""The time between two steps of deletion while the log does not grow. They free the disk of an idle or full replica."""
 TURN_STEPS_MAX: Final = 16
-"""The most steps' worth of instances that one turn deletes. Commands wait for the write of that turn."""
+"""One turn deletes at most this many times `limits.erased_entries` instances, since commands wait for its write."""
 
 
 class Eraser(Sleeper):
@@ -62,7 +64,7 @@ class Eraser(Sleeper):
         self.done = 0
         """The point of compaction, as the number of an SCC, up to which no record is left to delete."""
         self._logged_bytes = 0
-        """The size of the log up to which its growth has paid for deletions."""
+        """The size of the log up to which its growth has been matched by deletions (`LOGGED_BYTES`)."""
 
     def step(self, now_us: int) -> None:
         """Save the deletions that are due. Call it in every turn while `done` is behind the point of compaction."""
@@ -84,9 +86,10 @@ class Eraser(Sleeper):
             self.wake_us = NEVER
 
     def _awaits_execution(self) -> bool:
-        """True if the running protocol deletes by itself, and so stores a `Compact` only with its next execution.
+        """True if the running protocol deletes its records by itself, and so begins only when a command executes.
 
-        The engine then waits as long. If it stored the compaction alone, a restart would not repeat that `Compact`.
+        The eraser then waits for that execution too. If it stored the point of compaction earlier, a restart would not
+        give the protocol the event `Compact` again, although the protocol has not stored it.
         """
         return self._epoch_log.current.votes and not isinstance(self._epoch_log.running, Erases)
 

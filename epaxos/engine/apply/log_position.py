@@ -34,7 +34,7 @@ get b.
 A proof covers only the entries since the checkpoint, and does not show which of them were skipped. Say that the backup
 has a, x, c, a restore skips x, and the consumer reads a and c. A second restore may keep x, which the consumer would
 never get. So once a consumer has passed a skipped entry of its key, all its later texts have `PASSED_SKIP` in the place
-of a proof. They hold only in the cluster that gave them.
+of a proof. Such a text is valid only in the cluster that gave it.
 
 A cursor in a text is durable, so no crash gives it to another entry. Checkpoints and offsets are agreed among the
 replicas. `log/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
@@ -79,12 +79,15 @@ def chained(chain: int, name: str, time_ms: int) -> int:
 
 
 def proof_of(chain: int, id_: str, payload: bytes) -> int:
-    """Return the proof of an entry. `chain` includes its batch."""
+    """Return the proof of an entry. `chain` is the result of `chained` up to and including the entry's batch."""
     return max(crc32(payload, crc32(f"{id_} ".encode(), chain)), PASSED_SKIP + 1)
 
 
 class Origin(NamedTuple):
-    """Identifies the log that a reader reads, by the two tags (short hashes) that its position texts contain."""
+    """What a position belongs to: one cluster, and one key or disk. Each is named by its *tag*, a short hash.
+
+    A reader writes both tags into the positions that it gives out, and so recognizes a position from another log.
+    """
 
     cluster: int = 0
     scope: int = 0
@@ -103,7 +106,7 @@ class Position(NamedTuple):
 
     @classmethod
     def of_offset(cls, cluster: int, key_tag: int, offset: int, proof: int = 0) -> Position:
-        """Return the position of one key."""
+        """Return the position after the entry at this offset of one key."""
         checkpoint, count = divmod(offset, 1 << OFFSET_BITS)
         return cls(Kind.ONE_KEY, cluster, key_tag, checkpoint, count, proof)
 

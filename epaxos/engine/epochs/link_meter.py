@@ -21,12 +21,16 @@ from epaxos.limits import InternalLimits
 from epaxos.protocols.interface import NEVER, Rtt
 
 RECENT_PINGS: Final = 8
-"""The pings that describe the link as it is now. One stall does not change the shortest of them, and a new route does
-so within seconds."""
+"""The number of latest pings that describe the link as it is now.
+
+One stall does not change the shortest of their round trips, while a new route changes it within seconds.
+"""
 KEPT_PINGS: Final = 64
-"""The pings from which the jitter is estimated, and those that are remembered of a link without a backlog. With few, a
-queue in deep buffers would soon pass for distance. With all, a route that has become longer and has jitter would pass
-for a backlog for ever."""
+"""The number of pings from which the jitter is estimated, and of pings without a backlog that are remembered.
+
+With fewer pings, a queue in deep buffers would soon pass for distance. With all pings, a route that has become longer
+and has jitter would pass for a backlog for ever.
+"""
 
 
 class LinkMeter:
@@ -35,7 +39,7 @@ class LinkMeter:
     def __init__(self, limits: InternalLimits) -> None:
         self._limits = limits
         self._rtts_us = deque[int](maxlen=KEPT_PINGS)
-        """The last round trips, also of earlier connections: the only ping of a new one may have met a stall."""
+        """The last round trips, including earlier connections: the only ping of a new connection may have stalled."""
         self._unqueued_us = deque[int](maxlen=KEPT_PINGS)
         """The last round trips of the present connection that may have had no backlog."""
         self._pings = 0

@@ -28,8 +28,9 @@ from epaxos.protocols.interface import Order
 class Base(NamedTuple):
     """The data that a voter needs besides the state to continue from a checkpoint. Learners store it to pass it on.
 
-    Say that the learner D becomes a voter, and is then the only replica from which C can fetch a snapshot. Without
-    `memory`, C's votes would omit the conflicts with all that the snapshot replaces.
+    Say that the learner D becomes a voter, and is then the only replica from which C can fetch a snapshot. That
+    snapshot replaces commands such as `SET k 1`, and `memory` tells C's protocol of them. Without it, C could vote for
+    `SET k 2` without naming `SET k 1` as a dependency.
     """
 
     low_watermark: Order
@@ -37,7 +38,7 @@ class Base(NamedTuple):
     executed: Frontier
     """The ids of the instances that have executed up to and including the checkpoint."""
     memory: bytes
-    """The result of `Protocol.memory` for `low_watermark` and `executed`."""
+    """What the protocol must remember of the commands that the snapshot replaces: the result of `Protocol.memory`."""
 
     def encode(self) -> bytes:
         """Return CBOR [low watermark, watermark, [id, …], memory]."""

@@ -1,8 +1,9 @@
 """Chooses the peer from which this replica copies a snapshot or the log, and how much it asks for at a time.
 
-A fetch and a pull each have a `Sources`, and follow the same rules. A source that is silent, or has nothing to give,
-goes to the end of the line. A slow source gives way to a faster one. Say that C returns, and copies an epoch from A,
-whose links carry 2 Mbit/s. C does not vote meanwhile, so B would have to commit all its writes through A's links.
+A fetch and a pull each have a `Sources`, and follow the same rules. The peers stand in a *line*, whose head is asked. A
+source that is silent, or has nothing to give, goes to the end of the line. A slow source gives way to a faster one. Say
+that C returns, and copies an epoch from A, whose links carry 2 Mbit/s. C does not vote meanwhile, so B would have to
+commit all its writes through A's links.
 
 Pings cannot tell an idle narrow link from a wide one, so the transfer itself is the measurement. A *trial* is a period
 in which a peer sends as fast as it can. After each trial of the source, a *rival* gets a turn: a peer that is untried,
@@ -132,9 +133,10 @@ class Sources:
         self._trials.clear()
 
     def rival(self, source: PeerId, peers: Iterable[PeerId], now_us: int, share: float = 1) -> PeerId | None:
-        """Return the peer to try in place of a source that was judged, or None.
+        """Return the peer to try in place of a source whose trial has just ended, or None.
 
-        `share` is the part of a snapshot that the source has yet to send. A rival would have to send the whole.
+        `share` is the fraction of the snapshot that the source has yet to send. A rival would have to send its whole
+        snapshot.
         """
         if source not in self._rates:
             return None

@@ -1,7 +1,9 @@
-"""The index by key: for the batches that a reader of some key has read, the hashes of all their keys.
+"""The index by key, with which the reader of one key skips the batches that do not have that key.
 
-It is in memory, and readers build it from the pages that they read anyway, so a write pays nothing. It takes 4 bytes
-for each key of a retained entry, and 12 for each batch. A hit may be false, which costs one read.
+It holds the hashes of all keys of each batch that such a reader has read. It is in memory, and readers build it from
+the pages that they read anyway, so a write pays nothing. It takes 4 bytes for each key of a retained entry, and 12 for
+each batch. Two keys may have the same hash, which costs one needless read. The index is divided into *stretches* of
+consecutive batches.
 """
 
 from __future__ import annotations
@@ -17,20 +19,21 @@ from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.packing import short_hash, short_hashes
 
 NEAR_BATCHES: Final = 16
-"""Batches of a key that are this near to each other are read in one step, with those between them."""
+"""A key's batches within this many batches of the first hit are read in one step, with the batches between them."""
 STRETCH_BYTES: Final = 1 << 20
 """A stretch ends once it has this many bytes of hashes. One step searches one stretch, and commands wait meanwhile."""
 _SPAN_MAX: Final = 1 << 63
-"""A stretch also ends before its cursors are too far apart for its array."""
+"""A stretch also ends before its cursors span more than this, which would overflow `_Stretch._cursors`."""
 
 
 class Hits(NamedTuple):
-    """Where a key may be next."""
+    """The result of a search: the next range of batches that may have the key."""
 
     first: int
     """No batch up to this cursor has the key."""
     last: int | None
-    """The cursor before the last batch to read from there. None if the search has to go on at `first`."""
+    """The cursor before the last batch of the range. None if nothing was found, and the search must go on at `first`.
+    """
 
 
 class _Stretch:
@@ -41,7 +44,7 @@ class _Stretch:
         self.end = start
         self._hashes = bytearray()
         self._places = array("I")
-        """For each batch, the place of its first hash."""
+        """For each batch, the place of its first hash among the hashes of the stretch."""
         self._cursors = array("Q")
         """For each batch, the cursor before it, less `start`."""
 
@@ -92,7 +95,7 @@ class KeyIndex:
         return self._stretches[at - 1].find(short_hash(self._secret, key), after)
 
     def add(self, after: int, batches: Sequence[LoggedBatch], end: int) -> None:
-        """Index the batches between two cursors, as far as they are new and come before the next stretch."""
+        """Index the batches between two cursors. Skip the indexed ones, and stop at the next stretch."""
         stretches = self._stretches
         at = bisect_right(stretches, after, key=attrgetter("start"))
         if at < len(stretches):
@@ -106,5 +109,5 @@ class KeyIndex:
         stretches[at - 1].add(batches, end)
 
     def forget(self, cursor: int) -> None:
-        """Drop the stretches that end by a cursor."""
+        """Drop the stretches that end at or before a cursor."""
         del self._stretches[: bisect_right(self._stretches, cursor, key=attrgetter("end"))]

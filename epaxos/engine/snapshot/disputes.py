@@ -1,13 +1,14 @@
 """The one rule for replicas that differ: reject commands while both the state and the results are disputed.
 
-States may differ only in their bytes, as with `pickle`. Results may differ harmlessly, as with a clock in a reply. If
-both differ, the replicas give different answers from different data, and nothing tells which of them is right.
+Either difference alone may be harmless. Equal states may be saved as different bytes, as with `pickle`, and a result
+may contain the reading of a clock. If both differ, the replicas give different answers from different data, and nothing
+tells which of them is right.
 
 So each voter announces the sum of its results' checksums from one checkpoint to the next (`apply/results.py`). A
 replica is *in doubt* once its snapshot is disputed (`agreement.py`) by a voter whose sum has differed too. It stays so,
 also after a restart, until a majority has its state, or an operator has reset the states that differ.
 
-A machine without `save` has no hash of its state. The total of all its results stands in for that.
+A machine without `save` has no hash of its state. The sum over all its results stands in for that hash.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Disputes:
         self._agreement = agreement
         self._snapshots = snapshots
         self.own: deque[Summed] = deque(maxlen=NUMBERS_MAX)
-        """The announcements of this replica's last checkpoints."""
+        """The sums that this replica has announced for its last checkpoints."""
         self.unsent: deque[Summed] = deque(maxlen=NUMBERS_MAX)
         self.doubt = _OF_STATES if any(snapshots.check_of(each).is_in_doubt for each in snapshots.manifests) else ""
         """Why this replica is in doubt, with the remedy, or an empty text."""
@@ -66,7 +67,7 @@ class Disputes:
             self._count(self._me, each)
 
     def on_checkpoint(self, number: int, results: Results) -> None:
-        """Take this replica's sums up to the checkpoint that has just executed."""
+        """Record this replica's sums of checksums up to the checkpoint that has just executed."""
         found = (NO_SUM if each is None else each for each in results.end_interval())
         summed = Summed(number=number, interval=next(found), total=next(found))
         self.own.append(summed)
@@ -74,7 +75,7 @@ class Disputes:
         self.on_summed(self._peers.me, summed)
 
     def on_summed(self, replica: PeerId, summed: Summed) -> None:
-        """Record the announcement of this replica or of a present voter."""
+        """Record the sums that this replica or a present voter has announced."""
         if replica != self._peers.me and replica not in self._peers.lanes:
             return
         self._count(self._peers.lanes.get(replica, self._me), summed)
@@ -99,9 +100,10 @@ class Disputes:
             self._contradicted |= dict.fromkeys(self._sums.dissenters(), summed.number)
 
     def compare(self, *, is_withdrawal: bool) -> None:
-        """Decide on the doubt, and store it. Call it after `Agreement.compare`, with the same argument.
+        """Decide and store whether this replica is in doubt. Call it after `Agreement.compare`, with its argument.
 
-        Only good news ends a doubt. After a restart, this replica knows of no other state until its peers announce.
+        A doubt does not end merely because no other state is known. After a restart, this replica knows of no other
+        state until its peers have announced theirs again.
         """
         snapshots = self._snapshots
         if (newest := snapshots.manifest) is None:

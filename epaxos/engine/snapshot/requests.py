@@ -1,8 +1,8 @@
 """The one way in which code outside the engine gets a checkpoint: the input `AskCheckpoint`.
 
-A checkpoint need not lead to a snapshot. It is void if it executes together with the end of an epoch, and it gets no
-snapshot while the previous one is being written. So the engine repeats it until the caller has what it asked for. The
-engine's own parts wait for no answer, and call `Schedule.want`.
+A checkpoint need not lead to a snapshot. It does not count if it executes together with the end of an epoch, and it
+gets no snapshot while the previous snapshot is being written. So the engine repeats it until the caller has what it
+asked for. The engine's own parts wait for no answer, and call `Schedule.want`.
 """
 
 from __future__ import annotations
@@ -36,15 +36,17 @@ class AskCheckpoint:
     timeout_us: int
     """How long each checkpoint may take to execute."""
     awaits_snapshot: bool = True
-    """False to be answered as soon as the checkpoint counts. That is for a replica without a state to save, and for a
-    caller that waits for the snapshots of a majority instead."""
+    """If False, the waiter is called as soon as the checkpoint has executed, before its snapshot is written.
+
+    That suits a replica without a state to save, and a caller that waits for the snapshots of a majority instead.
+    """
     is_urgent: bool = False
     """True if the replica serves nobody until the answer. It then writes at the speed of the disk, however long that
     takes: after a deadline the caller could only ask for another snapshot, which would be as slow."""
 
 
 class Requests(Sleeper):
-    """Follows each `AskCheckpoint` to its outcome. It holds one for each call, until that outcome."""
+    """Tracks each `AskCheckpoint` until it has an outcome. So it holds one request for each caller that waits."""
 
     def __init__(self, checkpoints: Checkpoints, submit: Callable[[Submit], None], now_us: Callable[[], int]) -> None:
         """`submit` takes commands as it does those of clients. `now_us` returns the time of the present turn."""
@@ -54,14 +56,17 @@ class Requests(Sleeper):
         self._open: list[_Request] = []
 
     def ask(self, item: AskCheckpoint) -> None:
-        """Propose the first checkpoint. One that is under way does not do: an acknowledged write may come after it."""
+        """Propose a checkpoint for a new request.
+
+        A checkpoint that is already under way is not enough, since an acknowledged write may be ordered after it.
+        """
         until_us = NEVER if item.is_urgent else self._now_us() + WRITING_US
         request = _Request(item, until_us, self._checkpoints, self.look)
         self._open.append(request)
         self._propose(request)
 
     def look(self) -> None:
-        """Have this turn take a step, since a request may have its outcome."""
+        """Have `step` called in this turn, since a request may have its outcome now."""
         if self._open:
             self.wake_us = 0
 
@@ -125,7 +130,7 @@ class _Request:
         self.again_us = NEVER
         """The time from which its checkpoint is repeated."""
         self.least = NEVER
-        """The first checkpoint that has all commands from before the request. Any later one does as well."""
+        """The first checkpoint that follows all commands from before the request. Any later one meets it too."""
         self.error: Rejected | Unknown | None = None
 
     def reply(self, first: int, count: int, data: bytes) -> None:
