@@ -35,7 +35,7 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
 
     Peers then copy the snapshot, and never meet a command that only this host can apply.
 
-    Raises ConfigError if the other members would found a cluster of their own with this replica's file.
+    Raises ConfigError if this replica's file lacks the id with which the other members join.
     """
     if not membership.is_restoring:
         return
