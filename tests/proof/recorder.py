@@ -23,7 +23,7 @@ from epaxos.command import Batch, Payload
 from epaxos.engine.snapshot.checkpoints import Checkpoints
 from epaxos.ids import EPOCH, Ballot, Frontier, InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
-from epaxos.protocols.epaxos import acceptor, reservation, vote
+from epaxos.protocols.epaxos import accept_round, acceptor, reservation
 from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.hot_keys import scheduled
@@ -420,9 +420,9 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (acceptor, "on_commit", _Recorder.on_commit),
     (acceptor, "evidence", _Recorder.evidence),
     (scheduled, "_register", _Recorder.register),
-    (vote, "unasked", _Recorder.unasked),
-    (vote, "propose", _Recorder.propose),
-    (vote, "_vote", _Recorder.vote),
+    (accept_round, "unasked", _Recorder.unasked),
+    (accept_round, "propose", _Recorder.propose),
+    (accept_round, "_vote", _Recorder.vote),
     (validate, "validate", _Recorder.validate),
     (recoverer, "evidence", _Recorder.evidence),
     (recoverer, "validate", _Recorder.validate),

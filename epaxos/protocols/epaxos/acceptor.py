@@ -1,4 +1,4 @@
-"""The acceptor: it answers PreAccept, adopts decisions and promises ballots. The module `vote` handles Accept.
+"""The acceptor: it answers PreAccept, adopts decisions and promises ballots. `accept_round` handles Accept.
 
 Each command is proposed as an *instance* by the replica that got it from a client, its *coordinator*. The replicas must
 agree on its dependencies: the conflicting instances that execute before it. If the coordinator fails, another replica

@@ -22,7 +22,7 @@ from typing import Final
 
 from epaxos.command import Batch
 from epaxos.ids import InstanceId, ReplicaId, Vector, join
-from epaxos.protocols.epaxos import vote
+from epaxos.protocols.epaxos import accept_round
 from epaxos.protocols.epaxos.acceptor import with_low_watermark
 from epaxos.protocols.epaxos.instance import Held, Instance, Own, Phase
 from epaxos.protocols.epaxos.kinds import UNANIMOUS, members
@@ -149,5 +149,5 @@ def weigh(state: State, instance: Instance) -> tuple[Batch, Vector] | None:
     if instance.kind == UNANIMOUS and len(answers) == 1:
         return instance.batch, answers.pop()
     if not instance.bal and instance.phase < Phase.ACC:
-        vote.unasked(state, instance, instance.batch, reduce(join, answers))
+        accept_round.unasked(state, instance, instance.batch, reduce(join, answers))
     return None

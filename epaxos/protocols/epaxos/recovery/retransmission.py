@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.ids import InstanceId, ReplicaId
-from epaxos.protocols.epaxos import vote
+from epaxos.protocols.epaxos import accept_round
 from epaxos.protocols.epaxos.instance import Instance, Recovery, Stage
 from epaxos.protocols.epaxos.recovery.recoverer import Recoverer, recover_ranges
 from epaxos.protocols.epaxos.state import State
@@ -111,7 +111,7 @@ class Retransmission:
     def _ask(self, instance: Instance, recovery: Recovery, again: _Unasked, peers: tuple[ReplicaId, ...]) -> None:
         """Send the request of the recovery's current stage to those of `peers` that have not answered it."""
         if recovery.stage is Stage.VOTES:
-            vote.ask_again(self.state, instance, peers)
+            accept_round.ask_again(self.state, instance, peers)
         elif recovery.stage is Stage.VALIDATION:
             self.recoverer.ask_to_validate(instance, peers)
         else:
