@@ -39,7 +39,7 @@ def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
             yield from fields({"peers.NAME": next(iter(value.values()))})
         elif key == "failed":
             yield "failed.REASON"
-        elif isinstance(value, dict) and value:
+        elif isinstance(value, dict) and value and key != "history":  # it may be null, so one row has all of it
             yield from fields(value, f"{before}{key}.")
         else:
             yield before + key
@@ -77,5 +77,5 @@ def test_events() -> None:
     rooms = [path for path in (ROOT / "epaxos").rglob("*.py") if "testing" not in path.parts]
     source = "\n".join(path.read_text(encoding="utf-8") for path in rooms)
     named = re.findall(rf'{CALLS}"(\w+)"(?: if .+? else "(\w+)")?', source)
-    reported = re.findall(r'(?:Progress\(\S+,|_EVENT: Final =) "(\w+)"', source)
+    reported = re.findall(r'(?:Progress\(\S+, |(?:_EVENT|\bevent): Final = |warnings.__setitem__, \()"(\w+)"', source)
     assert cells(PAGE.partition("## Events")[2], 0) == {*reported, *(name for names in named for name in names if name)}

@@ -57,7 +57,7 @@ async def start_with_a_wrong_file(sites: Sites) -> None:
     protocol = sites.rng.choice([each for each in drawn() if each != sites.protocol])
     files = (
         sites.config([first, host], ""),
-        sites.config([*sites.hosts, Host(99, "R99")], ""),
+        sites.config([*sites.hosts, Host(99, "other")], ""),
         sites.config([first, *sites.rng.sample(others, len(others))], ""),
         sites.config(sites.hosts, "").replace(f'"{sites.protocol}"', f'"{protocol}"'),
     )
