@@ -30,3 +30,8 @@ def test_the_meter_notices_a_snapshot_that_does_not_give_way(monkeypatch):
 def test_five_processes_survive_a_known_script_that_turns_large():
     outcomes = trio.run(live, RealSites, Case("epaxos", (1, 1, 4, 1, 1), 0.8, "known_script_turns_large"), 0)
     assert outcomes["ERR"] and outcomes["done"]
+
+
+@pytest.mark.slow
+def test_names_do_not_outrun_a_lone_voter_that_no_round_trip_slows():
+    assert lived(Case("epaxos", (1,), 0.93, "missing_keys"))["OOM"]
