@@ -1,12 +1,21 @@
 """A key costs its own entries, and not the whole log. Its followers share one reader."""
 
+import gc
 import random
+import tracemalloc
 
 import pytest
 import trio
 
+import epaxos
+from epaxos.config.limits import LimitsConfig
+from epaxos.engine.apply import applied_log
+from epaxos.engine.batching.pressure import Pressure
 from epaxos.engine.log import key_index
 from epaxos.engine.log.history import History
+from epaxos.limits import INTERNAL_LIMITS
+from epaxos.shell.health import heap
+from epaxos.storage.records import corrupt_record_error
 from epaxos.testing import cluster as open_test_cluster
 
 pytestmark = pytest.mark.trio
@@ -62,6 +71,60 @@ async def test_a_second_load_reads_only_the_batches_of_its_key(autojump_clock, b
         batches_read.clear()
         assert [each.rstrip(b"\0") for each in await payloads(ca, b"7")] == [b"7", b"107", b"207"]
         assert len(batches_read) < 10
+
+
+async def test_a_load_raises_log_truncated_at_damage_that_came_after_indexing(autojump_clock, monkeypatch):
+    def scan(store, first, last):
+        for key, value in real_scan(store, first, last):
+            if key == rotten:
+                raise corrupt_record_error(key)
+            yield key, value
+
+    engine, internal = LimitsConfig.engine, INTERNAL_LIMITS._replace(kept_checkpoints=4)
+    monkeypatch.setattr(LimitsConfig, "engine", lambda limits: engine(limits)._replace(internal=internal))
+    async with open_test_cluster(sites=["CA"]) as cluster:
+        ca = cluster.replicas["CA"]
+        driver = ca.dispatcher.driver
+        for number in range(20):
+            await ca.append(b"%d" % number, key=b"k" if number in (2, 19) else b"other")
+            if number == 2:
+                rotten = applied_log.scc_key(applied_log.APPLIED, driver.engine.applier.sccs)
+            await ca.snapshot(fresh=True)
+        assert await payloads(ca, b"k") == [b"2", b"19"]
+        real_scan = type(driver.store).scan
+        monkeypatch.setattr(type(driver.store), "scan", scan)
+        with pytest.raises(epaxos.LogTruncated, match="damaged"):
+            await payloads(ca, b"k")
+
+
+async def test_the_memory_limit_counts_the_index(autojump_clock, monkeypatch):
+    """The process is taken to hold what it has allocated since the appends, since its real size varies too much."""
+
+    async def is_full():
+        gc.collect()
+        driver.memory.set_limit(index_bytes * 3 // 4)  # the next turn measures
+        await ca.barrier()
+        return ca.status()["memory"]["shortage"] == Pressure.FULL
+
+    keys = [b"%d" % number for number in range(1000)]
+    index_bytes = 100 * len(keys) * 4
+    async with open_test_cluster(sites=["CA"]) as cluster:
+        ca = cluster.replicas["CA"]
+        driver = ca.dispatcher.driver
+        await ca.propose_many([(b"", keys)] * 100)
+        monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(tracemalloc.get_traced_memory()[0], 0, 0))
+        monkeypatch.setattr(heap, "allowed", lambda _: (1 << 40, "the machine"))
+        monkeypatch.setattr(heap.FreedMemory, "measure", lambda *_: 0)
+        tracemalloc.start()
+        try:
+            assert not await is_full()
+            assert await payloads(ca, b"another key") == []
+            assert await is_full()
+            history = driver.engine.applied.history
+            history.index.forget(history.last_cursor)
+            assert not await is_full(), "something other than the index has filled the memory"
+        finally:
+            tracemalloc.stop()
 
 
 async def test_followers_of_other_keys_read_nothing_but_pass_checkpoints(autojump_clock, batches_read):
