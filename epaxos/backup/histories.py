@@ -40,6 +40,8 @@ class Histories:
             progress(f"checking the history: checkpoint {self.first}")
         self.is_cut = any(_before(self.first, held))
         """True if damage, and not retention, is why the history begins at `first`."""
+        self.doubted = sorted({name for name, history, first, _ in self._chosen if first < history.doubted_before})
+        """The survivors that give results which a diverged state may have computed."""
 
     def batches(self) -> Iterator[LoggedBatch]:
         """Yield its batches, oldest first."""

@@ -1,14 +1,17 @@
 """A replica retains its entries with their results, and hands them on to new disks, backups and recoveries."""
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import trio
+import trio.testing
 
 import epaxos
 from epaxos.backup.file import open_backup, verify
 from epaxos.config import Config
 from epaxos.engine.apply import applied_log
+from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.store import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
@@ -169,29 +172,69 @@ async def test_a_repair_drops_a_damaged_part_of_a_fetched_history(autojump_clock
         assert first < history.first_checkpoint < number
 
 
+async def diverge_and_reset(cluster, name):
+    """Let a replica log a wrong result for the second of three commands. Return as soon as it serves again."""
+    writer = next(replica for each, replica in cluster.replicas.items() if each != name)
+    await count(writer, 1)
+    await cluster.replicas[name].barrier()
+    cluster.machines[name].count += 100
+    await count(writer, 1)
+    await writer.snapshot(fresh=True)
+    await count(writer, 1)
+    await cluster.ended(name)
+    disk = cluster.disks[name]
+    with disk.open(disk._owner, map_bytes=1 << 30) as mounted:
+        mounted.store.write(reset_records(mounted.store))
+    cluster.launch(name)
+    await trio.testing.wait_all_tasks_blocked()
+    await cluster.ended(name)  # the fetch ends that start
+    await cluster.start(name)
+
+
+@pytest.mark.parametrize("key", [None, b"k"])
+async def test_the_results_of_a_diverged_state_reach_no_consumer(autojump_clock, cluster_text, key):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await diverge_and_reset(cluster, "VA")
+        va = cluster.replicas["VA"]
+        with pytest.raises(epaxos.LogTruncated, match="diverged") as raised:
+            await outcomes(va, key)
+        now = await va.position(key=key)
+        await count(va, 1)
+        assert await outcomes(va, key, raised.value.first) == await outcomes(va, key, now) == counted(4, 4)
+
+
 async def test_the_results_of_a_diverged_state_reach_no_new_disk(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
-        ca = cluster.replicas["CA"]
-        await count(ca, 1)
-        await cluster.replicas["VA"].barrier()
-        cluster.machines["VA"].count += 100
-        await count(ca, 1)
-        await ca.snapshot(fresh=True)
-        await count(ca, 1)
-        await cluster.ended("VA")
-        disk = cluster.disks["VA"]
-        with disk.open(disk._owner, map_bytes=1 << 30) as mounted:
-            mounted.store.write(reset_records(mounted.store))
-        for _ in range(2):  # the fetch ends the first start
-            cluster.launch("VA")
-            await trio.sleep(60)
-        with pytest.raises(epaxos.LogTruncated, match="repair"):
-            await outcomes(cluster.replicas["VA"])
+        await diverge_and_reset(cluster, "VA")
+        await trio.sleep(5)
         assert "VA" in Health.of([each.status() for each in cluster.replicas.values()]).faults
         cluster._machine_for = lambda name: Counter
         for name in ("CA", "IR", "VA"):
             await replace_disk(cluster, name)
             assert await outcomes(cluster.replicas[name]) == counted(3)
+
+
+async def test_a_reset_deletes_no_entry_since_it_may_be_the_last_copy(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await diverge_and_reset(cluster, "VA")
+        for _ in range(2):
+            await cluster.replicas["VA"].snapshot(fresh=True)
+            await trio.sleep(5)
+        assert cluster.replicas["VA"].dispatcher.driver.engine.applied.history.first_checkpoint == 0
+
+
+async def test_a_later_fetch_ends_the_doubt_about_the_results_of_a_reset_replica(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes=64 * KIB), Counter) as cluster:
+        await diverge_and_reset(cluster, "VA")
+        await cluster.stop("VA")
+        await trio.sleep(PIN_US / 1e6)  # the peers stop retaining their logs for its fetch
+        await count(cluster.replicas["CA"], 30)
+        await trio.sleep(5)
+        await cluster.start("VA")
+        with trio.fail_after(20):
+            await cluster.ended("VA")
+        await cluster.start("VA")
+        assert not cluster.replicas["VA"].dispatcher.driver.engine.applied.history.doubted_before
 
 
 async def test_a_replica_that_catches_up_writes_applied_records_of_about_a_page(autojump_clock):
@@ -247,6 +290,18 @@ async def test_a_restored_machine_has_the_entries_before_its_snapshot(make_confi
         restored = epaxos.restore(backup, config, "CA", data=tmp_path / data)
         found = await alone(replace(config, cluster_id=restored["cluster_id"]), tmp_path / data, after)
         assert found == (counted(last), counted(last))
+
+
+async def test_recover_takes_doubted_entries_if_no_survivor_has_others_and_says_so(make_config, tmp_path):
+    async def work(replica):
+        await count(replica, 1)
+        await replica.snapshot(fresh=True)
+
+    await alone(make_config(1), tmp_path / "data", work)
+    assert epaxos.recover(tmp_path / "data", tmp_path / "first")["doubted_results"] == []
+    with mock.patch("epaxos.engine.snapshot.retention.doubted_before", return_value=1):
+        assert epaxos.recover(tmp_path / "data", tmp_path / "second")["doubted_results"] == ["CA"]
+    assert verify(tmp_path / "second")["retained_from"] == 0
 
 
 async def test_without_retention_a_backup_has_no_entry_before_its_snapshot(autojump_clock, cluster_text, tmp_path):
