@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import abc
 import random
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -184,7 +184,17 @@ class Parts(abc.ABC):
         self.exposure = Exposure(config, peer_ports, roster, log)
         self._open_inbox()
         self.engine = _engine(
-            config, roster, machine, self.hosted, mounted, log, rng, joining, self.post, ignore_snapshot=ignore_snapshot
+            config,
+            roster,
+            machine,
+            self.hosted,
+            mounted,
+            log,
+            rng,
+            joining,
+            self.post,
+            ignore_snapshot=ignore_snapshot,
+            why_cut_off=lambda: self.rollback_check.bootstrap.why_waiting(),
         )
         roster.enter(self.engine.configuration)
         self.hosts = PeerHosts(roster, log, runs_program=self.hosted is not None)
@@ -429,6 +439,7 @@ def _engine(
     post: Post,
     *,
     ignore_snapshot: bool,
+    why_cut_off: Callable[[], str],
 ) -> Engine:
     """Build the engine on the records of the mounted volume.
 
@@ -456,5 +467,6 @@ def _engine(
         source=None if joining.source is None else NOBODY,
         logs_replies=isinstance(machine, DescribedMachine),
         has_clocks=True,
+        why_cut_off=why_cut_off,
         session_base=int(mounted.disk_history.disk[:12], 16),  # 48 bits stay below the base of any later restore
     )
