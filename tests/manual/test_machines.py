@@ -17,6 +17,7 @@ VALID = (
     "put wäsh",
     "take ann",
     "done 1",
+    '["pay", "zoë", 30, "r1", null, "CA"]',
     "vote ann tea",
     '["zoë", 30]',
 )

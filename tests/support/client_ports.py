@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -75,7 +76,7 @@ class Ports:
 
 @asynccontextmanager
 async def serving(config: Config) -> AsyncIterator[Cluster]:
-    async with open_cluster(config, Kv) as cluster:
+    async with open_cluster(replace(config, trusted_network=True), Kv) as cluster:
         with trio.fail_after(600):
             set_world(cluster)
             for name in config.names:

@@ -119,7 +119,7 @@ async def test_a_learner_without_space_for_the_snapshot_is_refused(
 async def test_a_learner_at_its_memory_limit_only_replaces_a_lost_voter_of_a_full_cluster(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def look(self: MemoryLimit) -> bool:
+    def look(self: MemoryLimit, engine: object = None) -> bool:
         before, self.pressure = self.pressure, Pressure.FULL if self._setting_bytes else Pressure.NONE
         return before is not self.pressure
 

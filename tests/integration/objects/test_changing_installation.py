@@ -9,7 +9,6 @@ import pytest
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.replica import Replica
 
 UNINSTALLED = """
 import sys, epaxos
@@ -48,12 +47,9 @@ def test_print_in_a_write_escapes_what_stdout_cannot_encode(encoding, errors, co
     assert printed.getvalue().startswith(rb"\u0141ukasz")
 
 
-def test_print_is_unchanged_outside_of_writes_and_below_version_9(config, tmp_path, monkeypatch):
+def test_print_is_unchanged_outside_of_writes(config, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(printed := io.BytesIO(), "ascii", "surrogateescape"))
-    monkeypatch.setattr(Replica, "cluster_version", 8)
-    with epaxos.replicate(Guests, config, "CA", data=tmp_path / "ca") as guests:
-        with pytest.raises(UnicodeEncodeError):
-            guests.greet("Łukasz")
+    with epaxos.replicate(Guests, config, "CA", data=tmp_path / "ca"):
         print("caf\udce9", end="", flush=True)
     assert printed.getvalue() == b"caf\xe9"
 

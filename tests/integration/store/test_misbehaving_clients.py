@@ -408,7 +408,7 @@ async def test_the_clients_of_a_coalesced_submission_that_is_rejected_in_part_he
     crowd, driver = Crowd(site, monkeypatch, 4), site.gateways["CA"].replica._driver
     crowd.send("SET a 1", "SET b 1", "SET c 1", "SET d 1")
     await crowd.replies()
-    monkeypatch.setattr(type(driver.memory), "look", lambda self: False)
+    monkeypatch.setattr(type(driver.memory), "look", lambda *_: False)
     driver._inbox.put(MemoryFull(driver.engine.me, "delete data", MIB))
     await trio.sleep(1)
     crowd.send("DEL a", "DEL b", "SET c 2", "DEL d")

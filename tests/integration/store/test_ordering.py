@@ -157,6 +157,7 @@ async def test_only_an_ordered_connection_waits(
     autojump_clock: MockClock, sites: Sites, text: str, setting: str, is_ordered: int
 ) -> None:
     redis = Redis(sites)
+    await redis.ask("eval return(1) 1 k")  # the first calls of a script wait for each other
     await redis.ask(setting)
     await redis.send(text, text)
     assert waiting(sites) == is_ordered

@@ -6,9 +6,6 @@ import mmap
 import resource
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
 from pathlib import Path
 
 import lmdb
@@ -16,23 +13,8 @@ import pytest
 
 from epaxos.errors import StorageError
 from epaxos.storage.file_check import check_file
-from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS
-from epaxos.storage.wal import Records
-from tests.conftest import WITHIN_S
-
-
-@contextmanager
-def opened(path: Path, **sizes: int) -> Iterator[tuple[Table, Callable[[Records], None]]]:
-    """A table, and a function that commits records and waits for the outcome."""
-    woken = threading.Semaphore(0)
-
-    def commit(records: Records) -> None:
-        table.take(records)
-        assert woken.acquire(timeout=WITHIN_S)
-
-    with closing(Table.open(path, wake=woken.release, **sizes)) as table:
-        yield table, commit
+from tests.support.table import opened
 
 
 def test_the_lmdb_file_grows_to_its_size_limit_and_then_commits_fail(tmp_path: Path) -> None:
