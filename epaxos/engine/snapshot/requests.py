@@ -14,7 +14,7 @@ from typing import Final
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.submission import Submit, UnthrottleSnapshot
+from epaxos.engine.submission import Cancel, Submit, UnthrottleSnapshot
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.protocols.interface import NEVER
 
@@ -45,6 +45,13 @@ class AskCheckpoint:
     takes: after a deadline the caller could only ask for another snapshot, which would be as slow."""
 
 
+@dataclass(frozen=True, slots=True)
+class WithdrawCheckpoint:
+    """An input: the caller has given up. Its checkpoint is not repeated, and is dropped unless it is proposed."""
+
+    asked: AskCheckpoint
+
+
 class Requests(Sleeper):
     """Tracks each `AskCheckpoint` until it has an outcome. So it holds one request for each caller that waits."""
 
@@ -64,6 +71,12 @@ class Requests(Sleeper):
         request = _Request(item, until_us, self._checkpoints, self.look)
         self._open.append(request)
         self._propose(request)
+
+    def withdraw(self, item: WithdrawCheckpoint) -> list[Cancel]:
+        """Forget a request, if it is still open. Return what cancels its command."""
+        found = [each for each in self._open if each.item is item.asked]
+        self._open = [each for each in self._open if each not in found]
+        return [Cancel(each) for each in found]
 
     def look(self) -> None:
         """Have `step` called in this turn, since a request may have its outcome now."""

@@ -13,7 +13,7 @@ from typing import assert_never
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.health import PeerHealth
 from epaxos.engine.snapshot.backups import BeginMemoryBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
-from epaxos.engine.snapshot.requests import AskCheckpoint
+from epaxos.engine.snapshot.requests import AskCheckpoint, WithdrawCheckpoint
 from epaxos.engine.submission import (
     Backlog,
     Cancel,
@@ -159,6 +159,7 @@ class EventTrace:
             case (
                 MemoryFull()
                 | AskCheckpoint()
+                | WithdrawCheckpoint()
                 | UnthrottleSnapshot()
                 | BeginStaleBackup()
                 | BeginMemoryBackup()
