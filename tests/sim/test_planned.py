@@ -252,7 +252,7 @@ def test_compare_measures_only_once_a_cluster_on_long_links_serves(protocol, wor
 
 
 def test_compare_measures_local_reads_on_long_links_only_once_the_leases_are_held(tmp_path):
-    (path := tmp_path / "far.csv").write_text("CA,VA,2000\nCA,IR,3000\nVA,IR,2500\n")
+    (path := tmp_path / "far.csv").write_text("CA,VA,2000 ms\nCA,IR,3000 ms\nVA,IR,2500 ms\n")
     result = compare(f"--matrix {path} --local-reads --reads 50 --rate 0.5 --seconds 4")
     assert [cell["local_share"] for cell in result["cells"]] == [1, 1]
     assert "bound" not in Findings(result).costs().head, "it is computed without leases"

@@ -180,8 +180,8 @@ def test_the_fixture_fails_a_test_whose_read_changes_the_state_at_any_depth():
             return self.sites["CA"].setdefault(name, [])
 
     fixture = inspect.unwrap(fixtures.serve_object)()
-    with epaxos.connect(Index, next(fixture)(Index)) as index:
-        assert index.find("ann") == []
+    with epaxos.connect(Index, next(fixture)(Index)) as index, pytest.raises(RuntimeError, match="changed the state"):
+        index.find("ann")
     with pytest.raises(pytest.fail.Exception, match=r"Index\.find changed the state"):
         next(fixture)
 
