@@ -1,4 +1,4 @@
-"""One process of the scheduler of 0.3.0 under load: `python scheduler_load.py NAME`, beside a `scheduler.py`.
+"""One process of the scheduler under load: `python scheduler_load.py NAME`, beside a `scheduler.py`.
 
 It prints each thing that happens to it, and obeys the lines `stop`, `drain` and `sweep` on stdin.
 """
@@ -7,6 +7,9 @@ import importlib
 import itertools
 import select
 import sys
+from contextlib import contextmanager
+from pathlib import Path
+from uuid import UUID
 
 import epaxos
 
@@ -19,25 +22,37 @@ def say(*words):
 
 
 def work(scheduler, name):
+    """Finish the job that a pause has held up, if any, and do another."""
+    note = Path(f"../{name}.job")
+    if note.exists():
+        scheduler.finish(UUID(note.read_text()), name)
+        note.unlink()
     if taken := scheduler.take(name, 3600):
         say("took", taken[0])
+        note.write_text(str(taken[0]))
         scheduler.finish(taken[0], name)
+        note.unlink()
     return taken
+
+
+@contextmanager
+def unless_paused():
+    try:
+        yield
+    except epaxos.Rejected as error:
+        assert error.reason == "too_new", error
+        say("paused", error)
 
 
 def use_what_is_new(module, scheduler):
     """Make each call that the release before cannot run."""
-    try:
-        job_id = scheduler.submit("new", urgent=True) if hasattr(module.Scheduler, "hold") else scheduler.submit("old")
-        say("submitted", job_id)
-        if hasattr(module.State, "PAUSED"):
-            scheduler.hold(job_id, module.State.PAUSED)
-        if hasattr(module.Scheduler, "hold"):
-            scheduler.hold(job_id, module.State.WAITING)
-        say("used")
-    except epaxos.Rejected as error:
-        assert error.reason == "too_new", error
-        say("rejected", error)
+    job_id = scheduler.submit("new", urgent=True) if hasattr(module.Scheduler, "hold") else scheduler.submit("old")
+    say("submitted", job_id)
+    if hasattr(module.State, "PAUSED"):
+        scheduler.hold(job_id, module.State.PAUSED)
+    if hasattr(module.Scheduler, "hold"):
+        scheduler.hold(job_id, module.State.WAITING)
+    say("used")
 
 
 def main(name):
@@ -45,19 +60,24 @@ def main(name):
     with epaxos.replicate(module.Scheduler, "../cluster.toml", name, data=f"../{name}", timeout_s=120) as scheduler:
         replica = epaxos.replica_of(scheduler)
         say("started", replica.status()["checkpoints"]["kept"])
-        for _ in range(BACKLOG):
-            say("submitted", scheduler.submit("backlog"))
-        use_what_is_new(module, scheduler)
+        has_begun = False
         for count in itertools.count():
             if select.select([sys.stdin], [], [], 0.02)[0]:
                 break
-            say("submitted", scheduler.submit("load"))
-            work(scheduler, name)
-            if count % 10 == 0 and scheduler.locks.acquire("sweeper", name, 1):
-                scheduler.sweep()
+            with unless_paused():
+                if not has_begun:
+                    use_what_is_new(module, scheduler)
+                    has_begun = True
+                    for _ in range(BACKLOG):
+                        say("submitted", scheduler.submit("backlog"))
+                say("submitted", scheduler.submit("load"))
+                work(scheduler, name)
+                if count % 10 == 0 and scheduler.locks.acquire("sweeper", name, 1):
+                    scheduler.sweep()
         if input() == "stop":
             replica.snapshot(fresh=True)
-            say("submitted", scheduler.submit("after the snapshot"))
+            with unless_paused():
+                say("submitted", scheduler.submit("after the snapshot"))
         else:
             while work(scheduler, name):
                 pass

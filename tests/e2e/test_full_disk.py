@@ -54,13 +54,13 @@ class Site:
             await self.call(b"SET", key.encode(), value)
         except ErrorReply as error:
             assert str(error).startswith("MISCONF this replica takes no writes: "), error
-            assert str(error).endswith("MB are left on the disk: delete other files there, or enlarge it: not applied")
+            assert "MB are left on the disk: delete other files" in str(error) and str(error).endswith(": not applied")
             return False
         return True
 
-    async def read_until_it_waits(self) -> None:
+    async def read_until_refused(self) -> None:
         """Read two keys until a read finds no room for its record. Each record is as long as its keys."""
-        with pytest.raises(ErrorReply, match=r"^UNKNOWN"):
+        with pytest.raises(ErrorReply, match=r"^MISCONF read one key at a time"):
             while True:
                 await self.call(b"MGET", b"a", bytes(60_000))
 
@@ -132,14 +132,14 @@ async def test_full_disks_take_reads_and_no_writes_until_there_is_room(
             found = await trio.run_process(words, capture_stdout=True)
             assert found.stdout.count(b"it takes no writes: ") == 3
 
-            # Other programs take the rest as well. Now reads of several keys have to wait, too.
+            # Other programs take the rest as well. Now reads of several keys are refused, too.
             for site in sites:
                 with pytest.raises(OSError, match="No space left"), site.others.open("ab") as others:
                     while True:
                         others.write(bytes(1 << 16))
             async with trio.open_nursery() as nursery:
                 for site in sites:
-                    nursery.start_soon(site.read_until_it_waits)
+                    nursery.start_soon(site.read_until_refused)
             for site in sites:
                 await site.until(2)
                 assert not await site.takes_write("other")
