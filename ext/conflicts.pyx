@@ -1,8 +1,8 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
 """The compiled conflict index: given a batch, it returns the highest conflicting slot of each lane.
 
-That vector is the batch's dependencies. The pure twin is `epaxos/protocols/epaxos/conflicts.py`, which also explains why an
-instance may be forgotten only at or below the *low watermark* of garbage collection.
+That vector is the batch's dependencies. The pure twin is `epaxos/protocols/epaxos/conflicts.py`, which also explains
+why an instance may be forgotten only at or below the *low watermark* of garbage collection.
 
 **Rows.** Each key has a *row* of 2n columns: the highest slot that writes the key in each of the n lanes, then the
 highest slot that reads it. Most keys use only one column, and fresh memory is the largest cost of a new key. So a key's
