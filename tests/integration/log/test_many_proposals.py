@@ -2,6 +2,7 @@
 
 import pickle
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -102,3 +103,15 @@ async def test_propose_many_retries_each_command_once_and_in_order(autojump_cloc
         assert done == [command for command, _ in hasty[: len(done)]]
         assert not any(isinstance(each, epaxos.Rejected) for each in outcomes[: len(done)])
         assert not any(isinstance(each, bytes) for each in outcomes[len(done) :])
+
+
+async def test_concurrent_propose_many_calls_with_retry_s_do_not_wait_for_each_other(autojump_clock):
+    async with open_test_cluster(History, round_trip_ms=100) as cluster:
+        replica = cluster.replicas["CA"]
+        async with trio.open_nursery() as nursery:
+            for command, _ in rows(100):
+                nursery.start_soon(partial(replica.propose_many, [(command, [command])], retry_s=5))
+        assert sorted(await applied(replica)) == sorted(command for command, _ in rows(100))
+        await cluster.stop("CA")
+        await cluster.replicas["VA"].barrier()
+        assert cluster.replicas["VA"].status()["sessions"] == 0
