@@ -7,6 +7,7 @@ IR exit. The pop executes after their restart, when its worker has long gone, an
 2. A voter that stops says so (`Report.is_stopping`), and goes on voting while a linked peer relies on it.
 3. If enough voters stay, that peer lets it go at once. So a rolling restart waits for one round trip.
 4. Otherwise the cluster *is closing*. The peer begins no further pop, and lets the voter go once it holds no element.
+   An element in an unsent reply counts too. If its client does not read, the peer disconnects it, and pushes it back.
 
 The peer with the pops decides, so the rule assumes nothing about which of two stops is heard first. A dead peer has no
 link, and an older release relies on nobody. Replicated objects hold their calls back by the same `is_closing`.

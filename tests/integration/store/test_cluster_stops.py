@@ -8,8 +8,9 @@ from contextlib import suppress
 import pytest
 import trio
 
-from epaxos.net.endpoint import DRAIN_MAX_S
+from epaxos.net.endpoint import DRAIN_MAX_S, DRAIN_S
 from epaxos.shell.stop import ANSWER_S
+from epaxos.testing.virtual.network import Wire
 from tests.support.cluster import DELAY_US, ROUND_US, linked
 from tests.support.gateway import ask, receive_rest, said, words
 from tests.support.serving import Served, one_way_quickly, served
@@ -64,6 +65,22 @@ async def test_stops_of_all_replicas_lose_no_job(autojump_clock, served: Served,
     assert delivered
     assert sorted(delivered + await queued(served)) == sorted(JOBS)
     assert "elements_lost" not in served.said.getvalue()
+
+
+@pytest.mark.parametrize("order", [["VA IR CA"], ["VA", "IR", "CA"]], ids=["together", "in_turn"])
+@one_way_quickly
+async def test_stops_of_all_replicas_keep_a_job_whose_reply_is_stuck(autojump_clock, served, order: list[str]) -> None:
+    await ask(served.call("VA"), "lpush jobs job1")
+    await trio.sleep(1)
+    worker = served.call("CA", back=(back := Wire()))
+    back.window_bytes = 16
+    await worker.send_all(words(f"echo {'x' * 100}") + words("brpop jobs 0"))  # and it reads nothing
+    await trio.sleep(1)
+    assert await ask(served.call("VA"), "llen jobs") == b":0\r\n"
+    for names in order:
+        with trio.fail_after(DRAIN_S + 2):
+            await served.stop(*names.split())
+    assert await queued(served) == [b"job1"]
 
 
 @one_way_quickly

@@ -150,6 +150,7 @@ class Sites(World):
         """As `World.kill`. It loses the elements that the replica holds, in commands and in unsent replies."""
         if host.replica is not None:
             self.losses.append(Loss(host.replica, held_commands(host) + unsent_pops(host), is_allowed=True))
+            self._stopping.discard(host.replica)
         super().kill(host)
 
     def on_event(self, host: Host, line: str) -> None:
@@ -167,12 +168,15 @@ class Sites(World):
                 loss.is_allowed |= loss.process is host.replica
 
     def may_be_cut_off(self, host: Host) -> bool:
-        """True if a fault has hit this host, or so many others are down or were hit that it may lack a quorum."""
+        """True if a fault has hit this host, or may have cost it the quorum. Clean stops alone excuse nothing."""
         if host.replica in self._removed:
             return self._removed[host.replica]
-        others = [each for each in self.cluster.hosts if each.is_running and each.replica not in self._stopping]
-        well = [each for each in others if each not in self.unwell]
-        return host in self.unwell or not self.cluster.has_quorum([host, *well])
+        well = [each for each in self.cluster.hosts if each not in self.unwell]
+        stopped = [each for each in well if each.replica in self._stopping]
+        serving = [each for each in well if each.is_running and each not in stopped]
+        sound = {each.disk for each in (host, *serving, *stopped)}
+        has_failure = any(shape.disks - sound for shape in self.cluster.shapes)
+        return host in self.unwell or (has_failure and not self.cluster.has_quorum([host, *serving]))
 
 
 def _gateway_of(host: Host) -> Gateway | None:
