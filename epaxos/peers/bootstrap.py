@@ -19,7 +19,7 @@ A directory that stores it withdraws its agreement to newer cluster versions, or
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from epaxos.observe.health import BOOTSTRAPPING
@@ -54,6 +54,13 @@ class Bootstrap:
         has_linked = any(record.life for record in peer_records.met.values())
         self.is_waiting = bool(self._others) and not has_linked and self.cluster_id != me.cluster
         """True until step 3."""
+        self._tell: Callable[[str], None] = lambda text: None
+
+    def follow(self, tell: Callable[[str], None]) -> None:
+        """Until step 3 has ended it, pass `why_waiting` to `tell`: now, and whenever it may have changed."""
+        self._tell = tell
+        if self.is_waiting:
+            tell(self.why_waiting())
 
     @property
     def unreached(self) -> tuple[str, ...]:
@@ -100,6 +107,7 @@ class Bootstrap:
             self._begin()
         elif self.proposal != proposal:
             self._redial()
+        self._tell(self.why_waiting())
 
     async def agree(self, theirs: Hello, shown: Mapping[str, PeerRecord]) -> None:
         """Take step 2 if it is due after this acceptable hello, whose table of disks is `shown`.
@@ -127,6 +135,7 @@ class Bootstrap:
         self.cluster_id = cluster_id
         self.is_waiting = is_unique and theirs.is_waiting and bool(self._lacking_id())
         self._redial()
+        self._tell(self.why_waiting())
 
     def why_waiting(self) -> str:
         """Return what the cluster waits for and how to go on, or an empty text after step 3."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import abc
 import random
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -18,6 +18,7 @@ from epaxos.backup.export import Exports
 from epaxos.config import Config
 from epaxos.config.limits import FRAME_BYTES_MAX
 from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
@@ -194,7 +195,6 @@ class Parts(abc.ABC):
             joining,
             self.post,
             ignore_snapshot=ignore_snapshot,
-            why_cut_off=lambda: self.rollback_check.bootstrap.why_waiting(),
         )
         roster.enter(self.engine.configuration)
         self.hosts = PeerHosts(roster, log, runs_program=self.hosted is not None)
@@ -258,6 +258,7 @@ class Parts(abc.ABC):
     def _open_to_peers(self, rollback_check: RollbackCheck, joining: Joining, rng: random.Random) -> None:
         """Build the parts that deal with other replicas: the links, this replica's role, and changes of members."""
         self.rollback_check = rollback_check
+        rollback_check.bootstrap.follow(lambda text: self._inbox.put(WhyCutOff(text)))
         rollback_check.roster.meters = self.engine.peers.links
         self.links = Links(
             rollback_check=rollback_check,
@@ -439,7 +440,6 @@ def _engine(
     post: Post,
     *,
     ignore_snapshot: bool,
-    why_cut_off: Callable[[], str],
 ) -> Engine:
     """Build the engine on the records of the mounted volume.
 
@@ -467,6 +467,5 @@ def _engine(
         source=None if joining.source is None else NOBODY,
         logs_replies=isinstance(machine, DescribedMachine),
         has_clocks=True,
-        why_cut_off=why_cut_off,
         session_base=int(mounted.disk_history.disk[:12], 16),  # 48 bits stay below the base of any later restore
     )

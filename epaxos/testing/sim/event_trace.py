@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import assert_never
 
 from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.epochs.health import PeerHealth
 from epaxos.engine.snapshot.backups import BeginMemoryBackup, BeginStaleBackup, MeasureAge, Pin, Unpin
 from epaxos.engine.snapshot.requests import AskCheckpoint, WithdrawCheckpoint
@@ -158,6 +159,7 @@ class EventTrace:
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case (
                 MemoryFull()
+                | WhyCutOff()
                 | AskCheckpoint()
                 | WithdrawCheckpoint()
                 | UnthrottleSnapshot()
