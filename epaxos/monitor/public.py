@@ -1,4 +1,4 @@
-"""The status for the HTTP port, which asks for no password: without the texts that may quote a command or an error."""
+"""The status for the HTTP port, which asks for no password. It has no key, and no text that may quote data."""
 
 from __future__ import annotations
 
@@ -11,16 +11,20 @@ _PUBLIC: Final = frozenset(
     {
         *("name", "protocol", "role", "voters", "cluster_id", "release", "runtime", "compiled", "not_ready_reason"),
         *("checkpoints.differs_from", "checkpoints.not_compared_with", "settings_differ", "switch_awaits", "detail"),
-        *("local_reads", "history.cause", "history.warning", "disk.advice", "memory.advice"),
-        *("tls.peers", "tls.clients"),
+        *("local_reads.state", "local_reads.obstacle", "local_reads.revoked", "local_reads.prefixes.holders"),
+        *("history.cause", "history.warning", "disk.advice", "memory.advice", "tls.peers", "tls.clients"),
     }
 )
 """The fields whose texts hold only names, settings and this package's own words. So a new field starts out hidden."""
 
 
 def public_status(status: dict[str, Any]) -> dict[str, Any]:
-    """Return a status with the same fields and numbers, in which every text outside `_PUBLIC` is `HIDDEN` or empty."""
+    """Return a status with the same fields and numbers, in which every text outside `_PUBLIC` is `HIDDEN` or empty.
+
+    Each key of `observe.keys` goes by its place in that list, from 1.
+    """
     found = {field: _public(field, value) for field, value in status.items()}
+    found["watched"] = {str(place): paths for place, paths in enumerate(status["watched"].values(), 1)}
     if (why := status["not_ready_reason"]).startswith(AWAITS_CODE):
         found["not_ready_reason"] = f"{why.partition(': ')[0]}: {HIDDEN}"
     return found

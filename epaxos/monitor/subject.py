@@ -19,8 +19,8 @@ class Reporter(Protocol):
     def status(self) -> dict[str, Any]:
         """As `Replica.status`."""
 
-    def prometheus(self) -> str:
-        """As `Replica.prometheus`."""
+    def _prometheus_of(self, status: dict[str, Any]) -> str:
+        """As `Replica.prometheus`, for this status."""
 
 
 class Subject:

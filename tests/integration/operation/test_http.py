@@ -39,8 +39,8 @@ class Site:
         self.data = data
         self.said = io.StringIO()
 
-    def open(self, machine=PlainLog):
-        config = Config.parse(ALONE + 'http = "127.0.0.1:0"')
+    def open(self, machine=PlainLog, tables=""):
+        config = Config.parse(f'{ALONE}http = "127.0.0.1:0"\n{tables}')
         return open_replica(config, "CA", machine, data=self.data, log=Log("CA", out=self.said))
 
     def events(self, name: str) -> list[dict]:
@@ -100,6 +100,21 @@ def test_pages_hide_every_text_that_may_quote_a_command_or_an_exception(
     assert json.loads(site.get("/status")[1])["code_defects"] == [HIDDEN]
 
 
+def test_pages_name_no_observed_key_and_no_prefix_of_local_reads(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    with site.open(tables='[observe]\nkeys = ["card:a", "card:b"]') as replica:
+        replica.append(b"entry", key=b"card:b")
+        replica.local_reads("card:")
+        assert "card:b" in replica.prometheus()
+        status, metrics = site.get("/status")[1], site.get("/metrics")[1]
+        assert "card:" not in status + metrics
+        counts = replica.status()["watched"]
+        assert json.loads(status)["watched"] == {"1": counts["card:a"], "2": counts["card:b"]}
+        assert json.loads(status)["local_reads"]["prefixes"][0]["holders"] == ["CA"]
+        assert f'epaxos_watched_commands_total{{key="2",path="fast"}} {counts["card:b"]["fast"]}\n' in metrics
+        assert HIDDEN not in metrics
+
+
 def test_pages_show_that_save_has_failed_but_not_its_exception(tmp_path: Path) -> None:
     class Cards(VersionedMachine):
         def apply(self, command: bytes) -> bytes:
@@ -157,7 +172,7 @@ def test_idle_connections_do_not_lock_a_probe_out(site: Site) -> None:
 
 
 def test_a_page_that_raises_ends_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "prometheus", lambda self: 1 / 0)
+    monkeypatch.setattr(Replica, "_prometheus_of", lambda self, status: 1 / 0)
     assert (site.get("/metrics")[0], site.get("/readyz")[0]) == (500, 200)
     assert site.events("http_failed")[0]["text"] == "ZeroDivisionError"
 

@@ -40,6 +40,7 @@ def status(**changes: Any) -> dict[str, Any]:
         "compiled": "mixed",
         "incarnation": 3,
         "up_s": 12,
+        "watched": {},
         "executed": 40,
         "unlogged_reads": 5,
         "behind": 1,
@@ -121,7 +122,7 @@ def test_latencies_are_counted_once_a_command() -> None:
 def test_a_large_sum_keeps_its_microseconds() -> None:
     metrics = Metrics(SECRET)
     metrics.observe(Turn(commits=[(100_000, 10**9), (7, 1)]))
-    assert samples(metrics.prometheus(status()))["epaxos_commit_seconds_sum"] == 100_000_000.000007
+    assert samples(metrics.prometheus(status(**metrics.status())))["epaxos_commit_seconds_sum"] == 100_000_000.000007
 
 
 def test_reset_begins_anew() -> None:
@@ -137,7 +138,7 @@ def test_reset_begins_anew() -> None:
 def test_prometheus_gets_every_figure_in_base_units() -> None:
     metrics = Metrics(SECRET, ("hot",))
     metrics.observe(Turn(notes=[note("fast_commit", b"hot", b"x")], commits=[(72_000, 2)], executions=[(150_000, 2)]))
-    found = samples(metrics.prometheus(status()))
+    found = samples(metrics.prometheus(status(**metrics.status())))
     assert found['epaxos_info{compiled="mixed",name="CA",protocol="epaxos"}'] == 1
     assert found['epaxos_commands_total{path="fast"}'] == 2
     assert found['epaxos_watched_commands_total{key="hot",path="fast"}'] == 1
@@ -161,7 +162,7 @@ def test_prometheus_gets_every_figure_in_base_units() -> None:
 
 def test_a_key_with_quotes_stays_inside_its_label() -> None:
     metrics = Metrics(SECRET, ('a"b\\c\nd',))
-    assert 'key="a\\"b\\\\c\\nd"' in metrics.prometheus(status())
+    assert 'key="a\\"b\\\\c\\nd"' in metrics.prometheus(status(**metrics.status()))
 
 
 def test_whole_numbers_are_written_for_shell_scripts() -> None:
