@@ -22,7 +22,7 @@ from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG
+from epaxos.engine.snapshot.store import IS_PLAIN_LOG, RETAINS_ALL
 from epaxos.engine.space import pressure
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.engine.turn import Input
@@ -415,7 +415,7 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
 
 def _rollback_check(hello: Hello, roster: Roster, mounted: Mounted, machine: object) -> RollbackCheck:
     """Build the check that detects a disk which has lost synced data, from the records of the mounted volume."""
-    marks = INCARNATIONS, IS_PLAIN_LOG  # a start writes these before it has met a peer
+    marks = INCARNATIONS, IS_PLAIN_LOG, RETAINS_ALL  # a start writes these before it has met a peer
     return RollbackCheck(
         hello=hello,
         names=mounted.owner.members if hello.is_initial_member else (),

@@ -76,6 +76,7 @@ async def test_start_refuses_other_results_until_that_change_is_intended(autojum
         accept(monkeypatch, refused)
         accept(monkeypatch, await refusal(cluster, nine, "CA"))  # the first token was for a shorter log
         assert not await refusal(cluster, nine, "CA") and cluster.machines["CA"].balances == {"ann": 18}
+        assert [each.result async for each in cluster.replicas["CA"].log(follow=False)] == [b"9", b"18"]
         assert await refusal(cluster, booking(Unsaved, itertools.repeat(8)), "CA"), "the token admits no later edit"
         monkeypatch.delenv("EPAXOS_RERUN")
         assert not await refusal(cluster, nine, "CA") and len(cluster.events("CA", "code_differs")) == 1
