@@ -8,17 +8,21 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.backup.file import open_backup, verify
+from epaxos import cli
+from epaxos.backup.file import FORMAT, MAGIC, open_backup, verify
 from epaxos.config import Config
 from epaxos.engine.apply import applied_log
 from epaxos.engine.snapshot.pins import PIN_US
+from epaxos.engine.snapshot.retention import DOUBTED
 from epaxos.engine.snapshot.store import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
+from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import KIB, running, small, until
+from tests.support.members import reset
 from tests.support.plain_log import append, replace_disk
 
 pytestmark = pytest.mark.trio
@@ -315,3 +319,127 @@ async def test_without_retention_a_backup_has_no_entry_before_its_snapshot(autoj
     assert b"private" not in (tmp_path / "backup").read_bytes()
     with open_backup(tmp_path / "backup") as backup:
         assert backup.manifest.retained_from is None
+
+
+def retaining(config, log_bytes):
+    return replace(config, limits=replace(config.limits, log_bytes=log_bytes))
+
+
+async def reset_by_force(cluster, name):
+    """Reset a replica that has not been found to diverge, and start it until it serves."""
+    await cluster.stop(name)
+    reset(cluster, name)
+    await cluster.start(name)
+    await cluster.ended(name)  # the fetch ends that start
+    del cluster.failures[name]
+    await cluster.start(name)
+
+
+async def test_a_forced_reset_corrects_the_results_after_the_snapshot(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await count(cluster.replicas["CA"], 1)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        cluster.machines["VA"].apply = lambda command: b"wrong"
+        await count(cluster.replicas["CA"], 1)
+        assert (b"wrong", False, 2) in await outcomes(cluster.replicas["VA"])
+        await reset_by_force(cluster, "VA")
+        assert await outcomes(cluster.replicas["VA"]) == counted(2)
+
+
+async def test_a_forced_reset_doubts_the_results_before_a_snapshot_that_it_lacks(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        cluster.machines["VA"].count += 100
+        cluster.machines["VA"].save = lambda: 1 / 0
+        await count(cluster.replicas["CA"], 1)
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        await reset_by_force(cluster, "VA")
+        with pytest.raises(epaxos.LogTruncated, match="reset-state"):
+            await outcomes(cluster.replicas["VA"])
+
+
+async def test_a_damaged_record_of_the_doubt_hides_the_results_too(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await diverge_and_reset(cluster, "VA")
+        await cluster.stop("VA")
+        cluster.disks["VA"]._disk.damage(DOUBTED)
+        await cluster.start("VA")
+        with pytest.raises(epaxos.LogTruncated, match="reset-state") as raised:
+            await outcomes(cluster.replicas["VA"])
+        await cluster.replicas["VA"].position()
+        await count(cluster.replicas["CA"], 1)
+        assert await outcomes(cluster.replicas["VA"], after=raised.value.first) == counted(4, 4)
+        assert cluster.disks["VA"]._disk.get(DOUBTED), "the record is written anew"
+
+
+async def test_a_backup_of_everything_omits_no_entry_silently(autojump_clock, cluster_text, tmp_path):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await diverge_and_reset(cluster, "VA")
+        await trio.sleep(5)
+        autojump_clock.autojump_threshold = 1  # a thread writes the file
+        autojump_clock.rate = 1
+        with pytest.raises(epaxos.Refused, match="another replica"):
+            await cluster.replicas["VA"].backup(tmp_path / "backup")
+        assert (await cluster.replicas["CA"].backup(tmp_path / "backup"))["retained_from"] == 0
+
+
+@pytest.mark.parametrize("log_bytes", [None, "all"])
+async def test_recover_fails_if_damage_cuts_a_history_that_is_to_be_whole(make_config, tmp_path, capsys, log_bytes):
+    async def work(replica):
+        await replica.propose(b"<the first entry>", writes=[b"k"])
+        for _ in range(3):
+            await replica.snapshot(fresh=True)
+
+    await alone(retaining(make_config(1), log_bytes), tmp_path / "data", work)
+    file = tmp_path / "data" / "records" / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"<the first entry>", b"<the wrong entry>"))
+    line = ["recover", str(tmp_path / "data"), "--yes", "--out", str(tmp_path / "backup")]
+    assert cli.run(line) == (1 if log_bytes else 0)
+    assert "has no intact copy" in capsys.readouterr().out
+    assert verify(tmp_path / "backup")["complete"] == (not log_bytes)
+
+
+@pytest.fixture
+def unfinished_upgrade(monkeypatch):
+    for module in "engine.log.retained", "backup.file", "backup.recover":
+        monkeypatch.setattr(f"epaxos.{module}.HANDED_ON_SINCE", NEWEST_VERSION + 1)
+
+
+@pytest.mark.usefixtures("unfinished_upgrade")
+@pytest.mark.parametrize("log_bytes", [None, "all"])
+async def test_before_finish_upgrade_a_new_disk_gets_entries_only_if_it_retains_all(
+    autojump_clock, cluster_text, log_bytes
+):
+    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
+        await count(cluster.replicas["CA"], 20)
+        await trio.sleep(5)
+        cluster.config = retaining(cluster.config, log_bytes)
+        cluster._machine_for = lambda name: Counter
+        await replace_disk(cluster, "IR")
+        ir = cluster.replicas["IR"]
+        assert ir.dispatcher.driver.engine.applied.compacted.sccs, "it has fetched a snapshot"
+        if log_bytes:
+            assert await outcomes(ir) == counted(20)
+        else:
+            assert not ir.dispatcher.driver.engine.checkpoints.snapshots.oldest, "the last release could not read them"
+
+
+@pytest.mark.usefixtures("unfinished_upgrade")
+@pytest.mark.parametrize("way", ["backup", "recover"])
+async def test_before_finish_upgrade_a_backup_of_everything_has_the_entries(make_config, tmp_path, way):
+    async def before(replica):
+        await count(replica, 3)
+        await replica.snapshot(fresh=True)
+        if way == "backup":
+            await replica.backup(file)
+
+    file = tmp_path / "backup"
+    await alone(config := retaining(make_config(1), "all"), tmp_path / "old", before)
+    if way == "recover":
+        epaxos.recover(tmp_path / "old", file)
+    assert file.read_bytes().startswith(MAGIC + bytes([FORMAT])), "the last release can restore its state"
+    restored = epaxos.restore(file, config, "CA", data=tmp_path / "new")
+    assert await alone(replace(config, cluster_id=restored["cluster_id"]), tmp_path / "new", outcomes) == counted(3)
