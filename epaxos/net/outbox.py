@@ -22,8 +22,9 @@ class Outbox:
     def __init__(self, *, max_bytes: int, delay_us: int = 0) -> None:
         self._max_bytes = max_bytes
         self.delay_us = delay_us
-        self._frames: deque[tuple[int, bytes]] = deque()
-        """The queued frames, each after the monotonic time in microseconds at which it is due, or 0 without a delay."""
+        self._frames: deque[bytes] = deque()
+        self._dues_us: deque[int] = deque()
+        """The monotonic time at which each queued frame is due. It is empty without a delay."""
         self._large: dict[tuple[int, bytes], int] = {}
         """The large frames that are not known to have arrived. The key is a frame's size with its first and last bytes,
         and the value is `queued` just after the frame was put."""
@@ -49,6 +50,7 @@ class Outbox:
         self.dropped += len(self._frames)
         self.queued -= len(self._frames)
         self._frames.clear()
+        self._dues_us.clear()
         self._large.clear()
         self.queue_bytes = 0
 
@@ -68,7 +70,9 @@ class Outbox:
             if ends in self._large:
                 return
             self._large[ends] = self.queued + 1
-        self._frames.append((self.delay_us and now_us + self.delay_us, frame))
+        self._frames.append(frame)
+        if self.delay_us:
+            self._dues_us.append(now_us + self.delay_us)
         self.queued += 1
         self.queue_bytes += size
         self._wake()
@@ -79,14 +83,24 @@ class Outbox:
 
     def take(self, now_us: int, max_bytes: int) -> bytes:
         """Remove and join the frames that are due, up to `max_bytes`. A larger frame is returned alone."""
-        due: list[bytes] = []
-        frames, size = self._frames, 0
-        while frames and frames[0][0] <= now_us and not (due and size + len(frames[0][1]) > max_bytes):
-            due.append(frame := frames.popleft()[1])
-            size += len(frame)
+        if self.delay_us or self.queue_bytes > max_bytes:
+            due = self._take_some(now_us, max_bytes)
+        else:
+            due, self._frames = self._frames, deque()
+        size = len(data := b"".join(due))  # a single frame is not copied
         self.queue_bytes -= size
         self.taken_bytes += size
-        return b"".join(due)  # a single frame is not copied
+        return data
+
+    def _take_some(self, now_us: int, max_bytes: int) -> deque[bytes]:
+        due = deque[bytes]()
+        frames, dues_us, size = self._frames, self._dues_us, 0
+        while frames and not (dues_us and dues_us[0] > now_us) and not (due and size + len(frames[0]) > max_bytes):
+            due.append(frames.popleft())
+            size += len(due[-1])
+            if dues_us:
+                dues_us.popleft()
+        return due
 
     @property
     def taken(self) -> int:
@@ -96,7 +110,7 @@ class Outbox:
     @property
     def due_us(self) -> int | None:
         """The monotonic time at which the first frame is due: 0 without a delay, and None if the outbox is empty."""
-        return self._frames[0][0] if self._frames else None
+        return next(iter(self._dues_us), 0) if self._frames else None
 
 
 def _ignore() -> None:

@@ -7,6 +7,8 @@ by more than the link's *noise*. That wait is a *backlog* if it was behind this 
 puts more on the link than the link carries. The difference matters to timers (R13): a far peer answers if it gets
 enough time, while a backlog may grow for as long as the load lasts.
 
+A link is *lossy* if it loses segments although it has room. The link layer then sends copies (`peers/copies.py`).
+
 `Engine` passes in each `Pong`, and `Peers` keeps one meter for each peer.
 """
 
@@ -15,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from epaxos.engine.submission import Pong
+from epaxos.engine.submission import DEFAULT_LIMITS, Pong
 from epaxos.ids import ReplicaId
 from epaxos.limits import InternalLimits
 from epaxos.protocols.interface import NEVER, Rtt
@@ -59,11 +61,17 @@ class LinkMeter:
         processors delay every ping, so it tells whether the peer is near."""
         self.is_new_best = False
         """True if the last ping has lowered `best_us`."""
+        self._lost = deque([0], maxlen=KEPT_PINGS)
+        """`Pong.lost` at the last pings of the present connection."""
+        self._pings_with_room = KEPT_PINGS
+        """The number of pings since the link was last full."""
+        self.is_lossy = False
 
     def on_pong(self, pong: Pong) -> None:
         """Take the answer to a ping."""
         self._add(pong.rtt_us)
         self._set_backlog(self._backlog_us(pong))
+        self._judge_losses(pong)
 
     def on_rtt(self, rtt: Rtt) -> None:
         """Take a round trip whose backlog the driver knows, as in a scenario."""
@@ -75,6 +83,8 @@ class LinkMeter:
         self._pings = 0
         self._unqueued_us.clear()
         self.best_us = NEVER
+        self._lost = deque([0], maxlen=KEPT_PINGS)
+        self.is_lossy = False
 
     def reading(self, peer: ReplicaId) -> Rtt:
         """Return the event that tells a protocol of the link.
@@ -119,6 +129,20 @@ class LinkMeter:
     def _set_backlog(self, backlog_us: int) -> None:
         self.backlog_us = backlog_us
         self.distance_us = min(self.least_us, self.rtt_us - backlog_us)
+
+    def _judge_losses(self, pong: Pong) -> None:
+        """Decide whether the link is lossy, by the last `KEPT_PINGS` pings.
+
+        A full link loses segments too, and copies would take a part of it. It shows in a queue, or, if a router drops
+        at once, in bytes that TCP holds back. The copies themselves may fill a link, and it drains when they stop. So
+        it counts as full for long. Between near replicas copies would only cost CPU time: a repair is quick there.
+        """
+        self._lost.append(pong.lost)
+        is_held_back = pong.queue_bytes + pong.unsent_bytes > self._limits.idle_bytes
+        is_full = is_held_back or self._has_met_queue(pong.segment_rtt_us, self.distance_us)
+        self._pings_with_room = 0 if is_full else self._pings_with_room + 1
+        has_room = self._pings_with_room >= KEPT_PINGS
+        self.is_lossy = pong.lost > self._lost[0] and has_room and self.distance_us >= DEFAULT_LIMITS.near_us
 
     def _backlog_us(self, pong: Pong) -> int:
         """Return how long a ping has waited behind this replica's own bytes.

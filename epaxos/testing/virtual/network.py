@@ -1,4 +1,4 @@
-"""A network in memory and virtual time: links that take time, fill, stall, break and refuse.
+"""A network in memory and virtual time: links that take time, fill, lose, stall, break and refuse.
 
 Every ordered pair of places has a `Wire`. All present and future connections between them share its state. A stream is
 like TCP: it cuts data anywhere, holds a bounded amount in flight, makes the sender wait for more, and loses what was in
@@ -22,6 +22,7 @@ import trio
 from epaxos.config import Address, Config
 from epaxos.ids import ReplicaId
 from epaxos.runtime.clock import now_us
+from epaxos.runtime.system import TCP_INFO
 
 WINDOW_BYTES: Final = 1 << 18
 """The most bytes in flight or waiting for a reader, in one direction of a connection."""
@@ -44,6 +45,8 @@ class Wire:
         """The delay from the last byte sent to the last byte received."""
         self.bytes_per_s: int | None = None
         """The rate at which bytes enter it, or None for no limit."""
+        self.is_lost: Callable[[], bool] | None = None
+        """Says whether a piece of data is lost. It then comes two round trips late, and holds back the rest."""
         self.window_bytes = WINDOW_BYTES
         self.packet_bytes_max = sys.maxsize
         """Larger data never arrives, and so nothing after it in its connection does."""
@@ -100,6 +103,7 @@ class _Pipe:
         self._held_bytes = 0
         self._free_us = 0
         """When the wire has taken everything sent so far."""
+        self._lost = 0
         self._is_refused = False
         """True once the receiver has closed."""
         self._reset_us: int | None = None
@@ -149,6 +153,10 @@ class _Pipe:
         at_us = now_us()
         return sum(len(chunk) for due_us, chunk in self._chunks if due_us > at_us)
 
+    def tcp_info(self) -> bytes:
+        """Return what Linux would tell the sender: see `system.tcp_state`."""
+        return TCP_INFO.pack(2 * self.wire.delay_us + max(0, self._free_us - now_us()), self._lost, 0, 0)
+
     def offer(self, data: bytes | bytearray | memoryview) -> int:
         """Send the part of the data that fits into the window, and return its size."""
         if self.ended:
@@ -172,6 +180,9 @@ class _Pipe:
         if self.wire.bytes_per_s is not None:
             self._free_us = max(self._free_us, now) + math.ceil(len(chunk) * 1_000_000 / self.wire.bytes_per_s)
             sent_us = self._free_us
+        if self.wire.is_lost is not None and self.wire.is_lost():
+            self._lost += 1
+            sent_us += 4 * self.wire.delay_us
         due_us = max(sent_us + self.wire.delay_us, self._chunks[-1][0] if self._chunks else 0)
         self._chunks.append((due_us, chunk))
         self._held_bytes += len(chunk)
@@ -320,6 +331,10 @@ class VirtualStream(trio.abc.Stream):
         self._out.has_sender = self._into.has_receiver = False
         for pipe in self._out, self._into:
             pipe.wake_both()
+
+    def getsockopt(self, level: int, option: int, size_bytes: int) -> bytes:
+        """As `trio.SocketStream.getsockopt`, for the option `TCP_INFO`."""
+        return self._out.tcp_info()
 
     def tap(self, listener: Callable[[bytes], object]) -> None:
         """Pass all data to `listener` once this end has sent it. A `reset` from there loses that data."""

@@ -72,14 +72,15 @@ class Port(trio.abc.Listener[trio.abc.Stream]):
 
 
 class Network:
-    """All ports and paths. `delay_us` draws the one-way delay between two hosts of replicas."""
+    """All ports and paths. Between hosts of replicas, `delay_us` draws the one-way delay, and `is_lost` the losses."""
 
-    def __init__(self, delay_us: Callable[[], int]) -> None:
+    def __init__(self, delay_us: Callable[[], int], is_lost: Callable[[], bool] | None = None) -> None:
         self.agenda = Agenda()
         self.ports: dict[Address, Port] = {}
         self.taken: set[Address] = set()
         """The addresses on which other programs listen."""
         self._delay_us = delay_us
+        self._is_lost = is_lost
         self._paths: dict[tuple[Host, Host], Path] = {}
 
     def path(self, source: Host, target: Host) -> Path:
@@ -89,6 +90,7 @@ class Network:
             for ends in (source, target), (target, source):
                 path = self._paths[ends] = Path(delay_us)
                 path.window_bytes = path.window_bytes if delay_us else sys.maxsize
+                path.is_lost = self._is_lost if delay_us else None
         return self._paths[source, target]
 
     def block(self, source: Host, target: Host) -> None:

@@ -71,7 +71,9 @@ class World:
         self.rng = rng = random.Random(seed)
         """The choices of the steps. Clients and the network draw apart, so that timing seldom changes these."""
         self.noise = noise = random.Random(f"noise {seed}")
-        self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]))
+        losses = random.Random(f"losses {seed}")
+        is_lost = (lambda: losses.random() < 0.01) if losses.random() < 0.2 else None  # such links send copies
+        self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]), is_lost)
         self.nursery = nursery
         self.trace_lines = trace_lines
         self._trace = trace

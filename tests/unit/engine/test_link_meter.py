@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from epaxos.engine.epochs.link_meter import RECENT_PINGS, LinkMeter
+import pytest
+
+from epaxos.engine.epochs.link_meter import KEPT_PINGS, RECENT_PINGS, LinkMeter
 from epaxos.engine.submission import Pong
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import PeerDown
@@ -48,3 +50,40 @@ def test_voters_stay_near_under_load_until_their_links_break():
     assert rounds.is_near
     cluster.turn(0, PeerDown(peer=1))
     assert not rounds.is_near
+
+
+def verdicts(*pongs, rtt_us=100_000):
+    """Return after each of these pongs whether the link is lossy."""
+    meter, found = LinkMeter(INTERNAL_LIMITS), []
+    for fields in pongs:
+        meter.on_pong(Pong(1, **{"rtt_us": rtt_us, "segment_rtt_us": rtt_us, **fields}))
+        found.append(meter.is_lossy)
+    return found
+
+
+def test_a_far_link_is_lossy_for_a_while_after_a_loss():
+    assert verdicts({}, *[{"lost": 1}] * KEPT_PINGS) == [False, *[True] * (KEPT_PINGS - 1), False]
+    assert verdicts({"lost": 1}, rtt_us=1_000) == [False]
+
+
+def test_a_segment_that_has_arrived_twice_was_no_loss():
+    assert verdicts({"lost": 1}, {"lost": 0}) == [True, False]
+
+
+def test_a_ping_that_waits_for_a_repair_does_not_end_the_copies():
+    assert verdicts({"lost": 1}, {"lost": 2, "rtt_us": 400_000, "sent_bytes": 20_000}) == [True, True]
+
+
+@pytest.mark.parametrize("sign", [{"segment_rtt_us": 200_000}, {"unsent_bytes": 20_000}, {"queue_bytes": 20_000}])
+def test_a_link_that_was_full_is_not_lossy_for_long(sign):
+    later = [{"lost": lost} for lost in range(3, 3 + KEPT_PINGS)]
+    assert verdicts({"lost": 1}, {"lost": 2, **sign}, *later) == [True, *[False] * KEPT_PINGS, True]
+
+
+def test_a_new_connection_counts_its_own_losses():
+    meter = LinkMeter(INTERNAL_LIMITS)
+    for _ in range(KEPT_PINGS):
+        meter.on_pong(Pong(1, 100_000, lost=9))
+    meter.on_link_down()
+    meter.on_pong(Pong(1, 100_000, lost=1))
+    assert meter.is_lossy

@@ -64,8 +64,15 @@ def status(**changes: Any) -> dict[str, Any]:
         "reload_failed": False,
         "reload_needed": False,
         "peers": {
-            "VA": {"up": True, "rtt_us": 72_000, "queue_bytes": 10, "sent_bytes": 900, "dropped": 0},
-            "IR": {"up": False, "rtt_us": None, "queue_bytes": 0, "sent_bytes": 0, "dropped": 7},
+            "VA": {
+                "up": True,
+                "rtt_us": 72_000,
+                "queue_bytes": 10,
+                "sent_bytes": 900,
+                "copied_bytes": 70,
+                "dropped": 0,
+            },
+            "IR": {"up": False, "rtt_us": None, "queue_bytes": 0, "sent_bytes": 0, "copied_bytes": 0, "dropped": 7},
         },
         "disk": {
             "syncs": 5,
