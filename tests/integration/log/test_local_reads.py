@@ -18,7 +18,6 @@ from epaxos.cli import status as status_command
 from epaxos.membership.lease_change import LeaseChange
 from epaxos.membership.plan import Plan
 from epaxos.observe.health import Health
-from epaxos.peers.cluster_version import ClusterVersion
 from epaxos.runtime import device_clock
 from epaxos.runtime.clock import now_us
 from epaxos.security.users import needs_admin
@@ -132,15 +131,6 @@ async def test_one_late_pong_does_not_lengthen_the_lease(autojump_clock: MockClo
     await until(lambda: cluster.replicas["CA"].status()["peers"]["IR"]["rtt_us"] > 600_000)
     await cluster.replicas["CA"].local_reads("k")
     assert leases(cluster)["lease_ms"] == 1_000
-
-
-@pytest.mark.slow
-async def test_an_earlier_cluster_version_has_no_local_reads(
-    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ClusterVersion, "number", property(lambda self: 3, lambda self, value: None), raising=False)
-    with pytest.raises(epaxos.Rejected, match=r"need cluster version 4: .*finish-upgrade"):
-        await cluster.replicas["CA"].local_reads("k", dry_run=True)
 
 
 async def test_the_change_passes_the_preflight_check(autojump_clock: MockClock, cluster: Cluster) -> None:

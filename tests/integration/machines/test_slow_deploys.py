@@ -116,6 +116,8 @@ async def act(sites, action, is_repeated):
 async def play(protocol, seed, *, work, at, action, is_repeated):
     """Run one case. Return whether it has lasted long enough to meet its slow work."""
     more = f"[limits]\nretry_ms = 200\nsnapshot_step_bytes = {MAX_PART_BYTES}\n"
+    if (work, at, action) == ("snapshot", "all", "new member"):
+        more += "request_timeout_ms = 20_000\n"  # the change may queue behind a checkpoint, and each takes seven syncs
     delay_us = FAR_US if protocol == "raft" else 20_000
     async with open_shop(protocol=protocol, delay_us=delay_us, more=more, seed=seed) as sites:
         await sites.at["CA"].weigh(PARTS * MAX_PART_BYTES)

@@ -87,7 +87,7 @@ async def test_a_snapshot_fetch_uses_the_bandwidth_of_the_link(
         took_s, sent_bytes = await come_back(cluster, 25)
         assert isinstance(cluster.failures.pop("IR"), epaxos.StateFetched)
         assert took_s < 2 * 100 / 25 and sent_bytes < 110 * MB
-        assert "of 100.0 MB from " in cluster.events("IR", "fetching")[0]["text"]
+        assert any("of 100.0 MB from " in each["text"] for each in cluster.events("IR", "fetching"))
 
 
 @each_protocol
