@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterable, Mapping
+from heapq import merge
+from itertools import repeat
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +43,9 @@ class Samples:
         # No column of text is left empty: pandas would read it as numbers until it meets the first word.
         about = [self._cells, cell.protocol, cell.leader or "none", cell.workload, round(cell.offered_per_s, 3)]
         about += [cell.links or "clean", cell.disk or "default"]
-        rows = sorted(((site, each) for site, own in commands.items() for each in own), key=lambda row: row[1][0].at_us)
+        # One list of all rows would be millions of new tuples, which set off the garbage collector again and again.
+        by_site = (zip(repeat(site), sorted(own, key=attrgetter("arrival.at_us"))) for site, own in commands.items())
+        rows = merge(*by_site, key=lambda row: row[1].arrival.at_us)
         try:
             with self._path.open("w" if self._cells == 1 else "a", encoding="utf-8", newline="") as file:
                 writer = csv.writer(file, lineterminator="\n")
