@@ -15,6 +15,9 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands
 from epaxos.sessions.table import Outcome
 
+Piece = tuple[bytes | Rejected, int]
+"""Packed commands that fit a batch, or the error of one command that does not, with the number of commands."""
+
 
 class Proposal:
     """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
@@ -57,14 +60,8 @@ class Proposal:
         return trio.lowlevel.Abort.SUCCEEDED
 
 
-def pack_proposals(
-    secret: bytes, commands: Sequence[Command], limits: LimitsConfig
-) -> Iterator[tuple[bytes | Rejected, int]]:
-    """Pack commands into pieces that each fit a batch, and yield each piece with its number of commands.
-
-    A command that fits no batch is yielded alone. If a command cannot be packed, its error is yielded instead of the
-    packed bytes.
-    """
+def pack_proposals(secret: bytes, commands: Sequence[Command], limits: LimitsConfig) -> Iterator[Piece]:
+    """Pack commands into pieces."""
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]
         packed: bytes | Rejected
@@ -72,7 +69,11 @@ def pack_proposals(
             packed = pack_commands(secret, some)
         except Rejected as error:
             packed = error
-        if len(some) == 1 or (isinstance(packed, bytes) and len(packed) <= limits.batch_bytes):
+        if isinstance(packed, bytes) and len(packed) > limits.batch_bytes:
+            packed = Rejected(
+                "too_large", f"{len(packed)} bytes; a batch holds limits.batch_bytes = {limits.batch_bytes}"
+            )
+        if len(some) == 1 or isinstance(packed, bytes):
             yield packed, len(some)
         else:
             yield from pack_proposals(secret, some[: len(some) // 2], limits)

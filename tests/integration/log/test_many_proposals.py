@@ -109,9 +109,64 @@ async def test_concurrent_propose_many_calls_with_retry_s_do_not_wait_for_each_o
     async with open_test_cluster(History, round_trip_ms=100) as cluster:
         replica = cluster.replicas["CA"]
         async with trio.open_nursery() as nursery:
-            for command, _ in rows(100):
-                nursery.start_soon(partial(replica.propose_many, [(command, [command])], retry_s=5))
-        assert sorted(await applied(replica)) == sorted(command for command, _ in rows(100))
+            for command, _ in rows(600):
+                nursery.start_soon(partial(replica.propose_many, [(command, [command])], retry_s=1))
+        assert sorted(await applied(replica)) == sorted(command for command, _ in rows(600))
         await cluster.stop("CA")
         await cluster.replicas["VA"].barrier()
         assert cluster.replicas["VA"].status()["sessions"] == 0
+
+
+@pytest.mark.parametrize("call", ["propose", "propose_many"])
+async def test_a_call_that_times_out_behind_others_does_not_blame_the_majority(autojump_clock, monkeypatch, call):
+    monkeypatch.setattr("epaxos.shell.calls.many.SESSIONS_MAX", 1)
+    monkeypatch.setattr("epaxos.shell.calls.retries.WINDOW", 1)
+    async with open_test_cluster(History, round_trip_ms=100) as cluster, trio.open_nursery() as nursery:
+        propose = partial(getattr(cluster.replicas["CA"], call), b"x" if call == "propose" else rows(1))
+        await propose(retry_s=5)
+        nursery.start_soon(partial(propose, retry_s=5))
+        await trio.sleep(0.01)
+        with pytest.raises(epaxos.EpaxosError, match="behind other calls"):
+            await propose(retry_s=0.01)
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_lists_that_share_a_session_get_true_outcomes(autojump_clock, monkeypatch, seed):
+    """Calls time out and are cancelled at any moment, and the others go on with the same numbers."""
+    monkeypatch.setattr("epaxos.shell.calls.many.SESSIONS_MAX", 1)
+    rng = random.Random(seed)
+    limits = {"pending_commands": 64, "batch_commands": 3, "batch_bytes": 1 << 20, "request_timeout_ms": 300}
+    told = []
+
+    async def call(name):
+        commands = [b"%d.%d" % (name, at) + bytes(2_000_000 * (rng.random() < 0.02)) for at in range(rng.randint(1, 4))]
+        retry_s = rng.choice([0.05, 0.2, 0.7, 300])
+        await trio.sleep(rng.uniform(0, 3))
+        with trio.move_on_after(rng.choice([0.1, 600, 600])):
+            try:
+                outcomes = await ca.propose_many([(each, [b"%d" % name]) for each in commands], retry_s=retry_s)
+            except epaxos.Incomplete as error:
+                outcomes = error.results
+            told.append((commands, outcomes, retry_s))
+
+    async with open_test_cluster(History, limits=limits, round_trip_ms=80, seed=seed) as cluster:
+        ca = cluster.replicas["CA"]
+        async with trio.open_nursery() as nursery:
+            for name in range(60):
+                nursery.start_soon(call, name)
+            for _ in range(2):
+                await trio.sleep(rng.uniform(0.3, 1))
+                await cluster.isolate("CA")
+                await trio.sleep(rng.uniform(0.2, 0.8))
+                await cluster.heal()
+        await trio.sleep(10)
+        found = await applied(ca)
+    assert len(found) == len(set(found))
+    for commands, outcomes, retry_s in told:
+        assert [each for each in found if each in commands] == [each for each in commands if each in found]
+        for command, outcome in zip(commands, outcomes, strict=True):
+            if isinstance(outcome, bytes):
+                assert found[int(outcome) - 1] == command
+            else:
+                assert isinstance(outcome, epaxos.Unknown) or command not in found
+                assert retry_s < 300 or len(command) > 2_000_000, outcome
