@@ -94,6 +94,10 @@ class KeyIndex:
             return None
         return self._stretches[at - 1].find(short_hash(self._secret, key), after)
 
+    def may_have(self, key: bytes, logged: LoggedBatch) -> bool:
+        """False if a batch, which need not be indexed, certainly lacks a key. It looks at no payload."""
+        return not key or short_hash(self._secret, key) in short_hashes(logged.batch.data, HEADER.size)
+
     def add(self, after: int, batches: Sequence[LoggedBatch], end: int) -> None:
         """Index the batches between two cursors. Skip the indexed ones, and stop at the next stretch."""
         stretches = self._stretches
