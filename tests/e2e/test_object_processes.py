@@ -162,9 +162,7 @@ def test_the_same_change_without_a_version_makes_health_name_the_method(processe
     def is_named():
         command = [sys.executable, "-m", "epaxos", "health"]
         done = subprocess.run(command, cwd=processes.folder, capture_output=True, text=True, timeout=PATIENCE_S)
-        return done.returncode and "Shop.buy has the same version and another body at IR" in " ".join(
-            done.stdout.split()
-        )
+        return done.returncode and "Shop.buy is paused: IR has version 1" in " ".join(done.stdout.split())
 
     processes.until(is_named)
 
