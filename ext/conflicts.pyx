@@ -14,8 +14,10 @@ full row.
 the key's mixed hash in its high 32 bits, and the block number plus one in its low 32 bits. So resizing moves only eight
 bytes for each key, in memory order, and probing rarely reads another key's block.
 
-**Resizing never pauses.** The old table is kept for a while, and a lookup tries it after the new table. Every
-registration copies a few of its words over, so the copy is complete before the new table can fill up.
+**Resizing never pauses.** The old table is kept for a while, and every registration copies a few of its words over, so
+the copy is complete before either table can fill up. A key whose place the copy has not reached is looked up and
+inserted in the old table alone. So the new table's pages are first used one after the other: all at once, they would
+stall every replica at the same key. Any other key is looked up in the new table, and then in the old one.
 
 **Sweeping** frees the keys that have no slot above the low watermark. It checks a few blocks with every registration,
 from the last block to the first. The last block moves into the place of a dropped block, which skips nothing: it has
@@ -249,20 +251,15 @@ cdef class ConflictIndex:
         """Return an independent copy, which shares no memory with this index."""
         cdef ConflictIndex clone = ConflictIndex(self.n)
         cdef uint32_t number
-        cdef uint64_t key_hash, mix
+        cdef uint64_t key_hash
         cdef const uint64_t *slots
         cdef int column
-        cdef size_t at = 0
         memcpy(clone.all, self.all, 5 * <size_t>self.n * sizeof(uint64_t))
         for number in range(<uint32_t>self.keys):
             clone.room_to_insert(1)
             key_hash = self.block(number).key_hash
-            mix = mixed(key_hash)
-            clone.probe(clone.table, clone.bits, mix, key_hash, &at)
             slots = columns_of(self.block(number).row)
-            clone.block(number)[0] = Block(key_hash, self.block(number).row if slots == NULL else 0)
-            clone.keys += 1
-            clone.table[at] = mix >> 32 << 32 | clone.keys
+            clone.block(clone.look_up(key_hash, True)).row = self.block(number).row if slots == NULL else 0
             for column in range(0 if slots == NULL else 2 * self.n):
                 if slots[column]:
                     raise_column(clone.block(number), column, slots[column], self.n)
@@ -325,41 +322,65 @@ cdef class ConflictIndex:
         An entry for the whole state gets NO_BLOCK, and so does an unknown key without `insert`. The first two loops
         only prefetch: the table words, and then the blocks.
         """
-        cdef uint64_t mix, word
-        cdef size_t at = 0, unused = 0
+        cdef uint64_t word
         cdef uint32_t i
         for i in range(count):
-            prefetch(self.table + (mixed(entries[i].key_hash) >> (64 - self.bits)))
+            prefetch(self.first_word(mixed(entries[i].key_hash)))
         for i in range(count):
             word = self.likely_word(mixed(entries[i].key_hash))
             if word:
                 prefetch(self.block(<uint32_t>word - 1))
         for i in range(count):
-            found[i] = NO_BLOCK
-            if entries[i].flags & WHOLE:
-                continue
-            mix = mixed(entries[i].key_hash)
-            found[i] = self.probe(self.table, self.bits, mix, entries[i].key_hash, &at)
-            if found[i] == NO_BLOCK and self.old != NULL:
-                found[i] = self.probe(self.old, self.old_bits, mix, entries[i].key_hash, &unused)
-            if found[i] == NO_BLOCK and insert:
-                found[i] = <uint32_t>self.keys
-                self.keys += 1
-                self.table[at] = mix >> 32 << 32 | self.keys
-                self.block(found[i])[0] = Block(entries[i].key_hash, 0)
-            elif found[i] != NO_BLOCK and columns_of(self.block(found[i]).row) != NULL:
+            found[i] = NO_BLOCK if entries[i].flags & WHOLE else self.look_up(entries[i].key_hash, insert)
+            if found[i] != NO_BLOCK and columns_of(self.block(found[i]).row) != NULL:
                 prefetch(columns_of(self.block(found[i]).row))
                 prefetch(columns_of(self.block(found[i]).row) + 2 * self.n - 1)
+
+    cdef inline uint32_t look_up(self, uint64_t key_hash, bint insert) noexcept nogil:
+        """Return a key's block number. An unknown key gets a new, empty block with `insert`, and NO_BLOCK without."""
+        cdef uint64_t mix = mixed(key_hash)
+        cdef size_t at = 0, old_at = 0
+        cdef uint32_t number = NO_BLOCK
+        cdef bint is_old = self.is_old(mix)
+        if not is_old:
+            number = self.probe(self.table, self.bits, mix, key_hash, &at)
+        if number == NO_BLOCK and self.old != NULL:
+            number = self.probe(self.old, self.old_bits, mix, key_hash, &old_at)
+        if number != NO_BLOCK or not insert:
+            return number
+        number = <uint32_t>self.keys
+        self.keys += 1
+        self.block(number)[0] = Block(key_hash, 0)
+        if not is_old:
+            self.table[at] = mix >> 32 << 32 | self.keys
+        else:
+            self.old[old_at] = mix >> 32 << 32 | self.keys
+            if old_at < self.carried:  # the probe has wrapped around, to words that the copy has passed
+                self.put(self.old[old_at])
+        return number
+
+    cdef inline bint is_old(self, uint64_t mix) noexcept nogil:
+        """True during a resize, if the copy has not reached the word at which the lookup of this key begins."""
+        return self.old != NULL and mix >> (64 - self.old_bits) >= self.carried
+
+    cdef inline const uint64_t *first_word(self, uint64_t mix) noexcept nogil:
+        """Return the word at which the lookup of a key begins."""
+        if self.is_old(mix):
+            return self.old + (mix >> (64 - self.old_bits))
+        return self.table + (mix >> (64 - self.bits))
 
     cdef inline uint64_t likely_word(self, uint64_t mix) noexcept nogil:
         """Guess which table word belongs to a key, for prefetching: the first whose hash bits match `mix`, or 0.
 
         The guess is not checked against the key's block, which would be a cache miss.
         """
-        cdef size_t mask = (<size_t>1 << self.bits) - 1, i = mix >> (64 - self.bits)
-        while self.table[i] and (self.table[i] ^ mix) >> 32:
+        cdef bint is_old = self.is_old(mix)
+        cdef const uint64_t *table = self.old if is_old else self.table
+        cdef int bits = self.old_bits if is_old else self.bits
+        cdef size_t mask = (<size_t>1 << bits) - 1, i = mix >> (64 - bits)
+        while table[i] and (table[i] ^ mix) >> 32:
             i = (i + 1) & mask
-        return self.table[i]
+        return table[i]
 
     cdef inline uint32_t probe(
         self, const uint64_t *table, int bits, uint64_t mix, uint64_t key_hash, size_t *at
@@ -528,17 +549,20 @@ cdef class ConflictIndex:
 
     cdef void carry(self, size_t count) noexcept nogil:
         """Copy `count` more words from the old table to the new table. Free the old table after its last word."""
-        cdef size_t mask = (<size_t>1 << self.bits) - 1, at
         cdef size_t end = min(self.carried + count, <size_t>1 << self.old_bits)
         cdef uint64_t word
         while self.carried < end:
             word = self.old[self.carried]
             self.carried += 1
             if word:
-                at = word >> (64 - self.bits)
-                while self.table[at]:
-                    at = (at + 1) & mask
-                self.table[at] = word
+                self.put(word)
         if end == <size_t>1 << self.old_bits:
             free(self.old)
             self.old = NULL
+
+    cdef inline void put(self, uint64_t word) noexcept nogil:
+        """Store a word of the old table in the new one."""
+        cdef size_t mask = (<size_t>1 << self.bits) - 1, at = word >> (64 - self.bits)
+        while self.table[at]:
+            at = (at + 1) & mask
+        self.table[at] = word

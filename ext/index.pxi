@@ -1,11 +1,13 @@
 # The index of a `Table`: where the cell of each key is. Text of `kv.pyx`, which includes it.
 #
 # When it becomes too small or too large, another array of places takes over. The entries move there section by section,
-# as keys come and go. So no command waits for all of them.
+# as keys come and go. So no command waits for all of them, nor for all of the new memory: on a virtual machine, the
+# first use of a page can take 50 microseconds.
 
 cdef enum:
     SECTION = 512  # places: a page of memory, and where it begins
-    KEYS_A_SECTION = 8  # a section moves for so many keys more or less
+    KEYS_TO_GROW = 64  # a section moves for so many keys more or less. The last one is five eighths full by then
+    KEYS_TO_SHRINK = 8  # the same, if the new array is the smaller one. Keys that come meanwhile must fit into it
     SECTIONS_KEPT = 64  # the memory of so many goes back together
 
 
@@ -18,9 +20,9 @@ cdef extern from *:
 
 cdef struct Places:
     # Open addressing with linear probing, no tombstones. The first bits of a hash name the place where its search
-    # begins. From the end of a section the search goes on at the beginning of that section. About half of all places
-    # are taken at most. So no section is ever full: that is too unlikely by chance, and clients cannot choose keys for
-    # it, since the hashes are secret.
+    # begins. From the end of a section the search goes on at the beginning of that section. Little more than half of all
+    # places are taken at most. So no section is ever full: that is too unlikely by chance, and clients cannot choose
+    # keys for it, since the hashes are secret.
     uint64_t *entries  # the upper half of a hash, and the number of its cell from 1; 0 is free
     uint32_t shift  # from a hash to that place
 
@@ -122,7 +124,7 @@ cdef void move_section(Index *index) noexcept nogil:
 cdef inline int fit_index(Index *index, uint64_t keys) except -1:
     """Take the next step towards an index for so many keys, if one is due."""
     if index.next.entries != NULL:
-        if keys % KEYS_A_SECTION == 0:
+        if keys % (KEYS_TO_GROW if index.next.shift < index.now.shift else KEYS_TO_SHRINK) == 0:
             move_section(index)
     elif keys > <uint64_t>1 << (63 - index.now.shift):
         replace_index(index, index.now.shift - 1)
