@@ -20,9 +20,9 @@ cdef extern from *:
 
 cdef struct Places:
     # Open addressing with linear probing, no tombstones. The first bits of a hash name the place where its search
-    # begins. From the end of a section the search goes on at the beginning of that section. Little more than half of all
-    # places are taken at most. So no section is ever full: that is too unlikely by chance, and clients cannot choose
-    # keys for it, since the hashes are secret.
+    # begins. From the end of a section the search goes on at the beginning of that section. At most five eighths of all
+    # places are taken. So no section is ever full: that is too unlikely by chance, and clients cannot choose keys for
+    # it, since the hashes are secret.
     uint64_t *entries  # the upper half of a hash, and the number of its cell from 1; 0 is free
     uint32_t shift  # from a hash to that place
 
