@@ -10,6 +10,8 @@ from typing import Final
 HANG_US: Final = 500_000
 """A save that has run for longer than this seems to hang. It needs a test of its own: a hung save never ends, so it
 would never show in `usual_us`."""
+STALL_US: Final = 100_000
+"""A save that takes longer than this *stalls*: it costs more than a further round among distant peers."""
 SAVE_MAX_US: Final = 2_000_000
 """The cap on a measured save time, where it is used to set a timeout.
 
@@ -53,6 +55,10 @@ class SaveTimes:
         """
         newest_us = max(self._last_us, now_us - self._began_us if self.timed else 0)
         return max(self.usual_us, 2 * min(newest_us, SAVE_MAX_US))
+
+    def stalls(self, now_us: int) -> bool:
+        """True if the last save has stalled, or if the present one does."""
+        return self._last_us > STALL_US or (self.timed > 0 and now_us - self._began_us > STALL_US)
 
     def is_slow(self, limit_us: int, now_us: int) -> bool:
         """True if saves usually take longer than the limit, or if the present one seems to hang."""

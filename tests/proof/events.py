@@ -45,7 +45,7 @@ class Submission(Event):
     init_dep: Value
     plan: Plan
     reserved: int
-    """The mark of the first limit that covers the slot of an immediate instance, or NEVER."""
+    """The mark of the first limit that covers the slot, or NEVER."""
     action: str = "submit"
 
 
@@ -76,6 +76,8 @@ class Output(Event):
     """Its dependencies or NOP. In PreAccept and Validate this is initDep."""
     durable: int
     """The mark that is durable when the gate lets it pass."""
+    is_settled: bool = False
+    """True for a Commit whose decision is not withheld. No crash revokes that, so it need not wait for any save."""
 
 
 @dataclass(kw_only=True)

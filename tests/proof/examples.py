@@ -88,6 +88,9 @@ REACHABLE = {
     "E2, a lost submission is given up": Reachable(
         X3, "submit_and_lose x; preaccept B x -; join AB x 1;" + nop("nop_coordinator x 1 AB", "AB"), "nop"
     ),
+    "E6, peers decide a lost submission": Reachable(
+        X3, "submit_and_lose x; preaccept BC x -; go_slow x BC -; vote_in BC x 0 -", "-"
+    ),
     "R3": Reachable(X3, "submit x; join BC x 1;" + nop("nop_too_few x 1 BC BC", "BC"), "nop"),
     "V1": Reachable(X3, FAST3 + kept("x", "BC") + "validate_unheard C x 1 -", "-"),
     "V2": Reachable(

@@ -5,7 +5,7 @@ agree if nothing reveals a step before its record is durable, because a step tha
 The recorder notes what each message waits for. At each restart it reads from the log which steps were lost.
 
 Two steps may be revealed before they are durable, and the specification has actions for their loss: a submission whose
-slot is reserved, and a fast decision that is witnessed.
+slot is reserved, and a fast decision that is witnessed. A Proposal has no record at all, so no crash takes it back.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from epaxos.protocols.epaxos.garbage import GarbageCollector
 from epaxos.protocols.epaxos.hot_keys import scheduled
 from epaxos.protocols.epaxos.instance import Instance, Phase, Recovery, Stage, encode_record, record_key
 from epaxos.protocols.epaxos.kinds import Plan
-from epaxos.protocols.epaxos.messages import Commit, PreAccept, RecoverOK, Validate, ValidateOK, Waiting
+from epaxos.protocols.epaxos.messages import Commit, PreAccept, Proposal, RecoverOK, Validate, ValidateOK, Waiting
 from epaxos.protocols.epaxos.recovery import recoverer, validate
 from epaxos.protocols.epaxos.recovery.recoverer import Recoverer
 from epaxos.protocols.epaxos.state import State
@@ -126,9 +126,14 @@ class _Recorder:
         return mark if record == encode_record(instance) else NEVER
 
     def _output(self, state: State, id_: InstanceId, what: Message | Decide, after: int, value: Value) -> None:
-        urgent = self._incarnations[state.me].urgent
-        durable = max(state.durable, urgent if after == NEWEST else after)
-        self._add(Output(replica=state.me, id=id_, what=what, value=value, durable=durable))
+        incarnation = self._incarnations[state.me]
+        durable = max(state.durable, incarnation.urgent if after == NEWEST else after)
+        is_settled = isinstance(what, Commit) and id_ not in incarnation.withheld
+        output = Output(replica=state.me, id=id_, what=what, value=value, durable=durable, is_settled=is_settled)
+        if isinstance(what, Proposal):  # it has left, whatever a crash loses
+            self.record.events.append(output)
+        else:
+            self._add(output)
 
     def save(self, real: Real, state: State, instance: Instance, *, urgent: bool = True) -> int:
         mark: int = real(state, instance, urgent=urgent)
@@ -195,17 +200,18 @@ class _Recorder:
         instance = state.live[InstanceId(EPOCH, coordinator.next_slot - 1, state.me)]
         assert instance.leading is not None
         plan = instance.leading.plan  # R11 may have replaced it
-        init_dep = self._value((instance.leading.unsent or instance).init_dep or ())
+        held = state.held.get(instance.id)
+        init_dep = self._value((held.message if held else instance.leading.unsent or instance).init_dep or ())
         mark = self._saved(state, instance)
         limits = self._incarnations[state.me].limits
-        reserved = next((saved for saved, limit in limits if limit >= instance.id.slot and not plan.kind), NEVER)
+        reserved = next((saved for saved, limit in limits if limit >= instance.id.slot), NEVER)
         event = Submission(
             replica=state.me, id=instance.id, mark=mark, batch=batch, init_dep=init_dep, plan=plan, reserved=reserved
         )
         self._add(event, at)
 
-    def extend(self, real: Real, reserving: reservation.Reservation, slot: int) -> None:
-        real(reserving, slot)
+    def extend(self, real: Real, reserving: reservation.Reservation, slot: int, ahead: int) -> None:
+        real(reserving, slot, ahead)
         state = reserving.state
         save = state.effects[-1]
         assert isinstance(save, Save)
@@ -247,6 +253,15 @@ class _Recorder:
             calls = [("go_slow", instance.id, frozenset(instance.leading.acks), value)]
         self._step(state, instance.id, state.write_seq + 1, *calls)  # the proposer's own vote saves it
         real(state, instance, ballot, payload, dep, *rest)
+
+    def propose_early(self, real: Real, state: State, instance: Instance, dep: Vector, *rest: object) -> None:
+        """The coordinator's own answer counts only if the first save of the instance is durable."""
+        assert instance.leading is not None
+        submitted, _ = self._incarnations[state.me].saves[instance.id][0]
+        uncounted = {state.me} if submitted > state.durable else set()
+        call = "go_slow", instance.id, frozenset(instance.leading.acks.keys() - uncounted), self._value(dep)
+        self.record.events.append(Step(replica=state.me, id=instance.id, calls=[call]))
+        real(state, instance, dep, *rest)
 
     def vote(self, real: Real, state: State, instance: Instance, ballot: Ballot, payload: Payload, dep: Vector) -> None:
         real(state, instance, ballot, payload, dep)
@@ -422,6 +437,7 @@ _WRAPPED: Final[tuple[tuple[object, str, Real], ...]] = (
     (scheduled, "_register", _Recorder.register),
     (accept_round, "unasked", _Recorder.unasked),
     (accept_round, "propose", _Recorder.propose),
+    (accept_round, "propose_early", _Recorder.propose_early),
     (accept_round, "_vote", _Recorder.vote),
     (validate, "validate", _Recorder.validate),
     (recoverer, "evidence", _Recorder.evidence),

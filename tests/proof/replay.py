@@ -21,6 +21,7 @@ from epaxos.protocols.epaxos.messages import (
     Commit,
     PreAccept,
     PreAcceptOK,
+    Proposal,
     RecoverOK,
     Validate,
     ValidatePart,
@@ -46,22 +47,29 @@ def replay(record: Record) -> Counter[str]:
 def _check_durability(record: Record) -> None:
     """Raise Refused if something about an instance leaves a replica before its steps on that instance are durable.
 
-    A PreAccept may rest on a durable limit instead (E1).
+    A PreAccept may rest on a durable limit instead (E1). A Proposal needs only that limit, or its submission (E6).
     """
     needed: dict[ReplicaId, Counter[InstanceId]] = {}
-    reserved: dict[InstanceId, int] = {}
+    submissions: dict[InstanceId, Submission] = {}
     for event in record.events:
         if isinstance(event, Submission):
-            reserved[event.id] = event.reserved
+            submissions[event.id] = event
         if isinstance(event, Start):
             needed[event.replica] = Counter()
         elif not isinstance(event, Output):
             needed[event.replica][event.id] = max(needed[event.replica][event.id], event.mark)
-        elif isinstance(event.what, PreAccept) and event.durable >= reserved[event.id]:
-            continue
-        elif event.durable < needed[event.replica][event.id]:
+        elif event.durable < needed[event.replica][event.id] and not _may_leave_early(event, submissions):
             what = type(event.what).__name__
             raise Refused(f"replica {event.replica}, {event.id}: {what} leaves before its step is durable (I14)")
+
+
+def _may_leave_early(event: Output, submissions: Mapping[InstanceId, Submission]) -> bool:
+    match event.what:
+        case PreAccept():
+            return event.durable >= submissions[event.id].reserved
+        case Proposal():
+            return event.durable >= min(submissions[event.id].reserved, submissions[event.id].mark)
+    return event.is_settled
 
 
 def _first_state(record: Record, events: list[Event]) -> Interpreter:
@@ -186,6 +194,8 @@ class _Replay:
                 return bool(spec["submitted"](x) and spec["init"](x) == v)
             case PreAcceptOK():
                 return bool(spec["answer"](r, x, v))
+            case Proposal(ballot=ballot):
+                return bool(spec["proposed"](x, ballot, v))
             case Accept(ballot=ballot) | AcceptOK(ballot=ballot):  # an Accept counts as the vote of its sender
                 return bool(spec["vote"](r, x, ballot, v))
             case Commit():

@@ -81,7 +81,8 @@ def test_the_mix_has_every_protocol_with_every_load_and_flexible_quorums() -> No
 def test_seeds_shrink_every_internal_limit() -> None:
     drawn = [draw(Forks(seed), 3).limits.internal for seed in range(100)]
     for name, shipped in InternalLimits()._asdict().items():
-        assert 10 < sum(getattr(each, name) < shipped for each in drawn) < 70, f"{name}: see `_SMALL` in faults.py"
+        most = 98 if name == "distant_reserved_slots" else 70  # see `_reserving`
+        assert 10 < sum(getattr(each, name) < shipped for each in drawn) < most, f"{name}: see `_SMALL` in faults.py"
 
 
 def test_a_hot_key_reaches_the_recovery_of_the_core_often(monkeypatch: pytest.MonkeyPatch) -> None:

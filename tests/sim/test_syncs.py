@@ -13,7 +13,7 @@ from epaxos.topology import Matrix
 SYNC_US = 2_000
 
 
-@pytest.mark.parametrize(("n", "rtt_us", "syncs"), [(3, 1_000, 1), (5, 1_000, 2), (3, 20_000, 2)])
+@pytest.mark.parametrize(("n", "rtt_us", "syncs"), [(3, 1_000, 1), (5, 1_000, 2), (3, 20_000, 1)])
 def test_a_lone_write_waits_for_one_round_trip_and_few_syncs(n: int, rtt_us: int, syncs: int) -> None:
     rtts_us = tuple(tuple(rtt_us * (a != b) for b in range(n)) for a in range(n))
     bench = VirtualBench(Matrix(name="even", sites=tuple("ABCDE"[:n]), rtt_us=rtts_us))

@@ -17,8 +17,9 @@ from __future__ import annotations
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector, ballot_owner
 from epaxos.protocols.epaxos.instance import Instance, Own, Phase
-from epaxos.protocols.epaxos.messages import Accept, AcceptOK, Nack
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, Nack, Proposal
 from epaxos.protocols.epaxos.state import State
+from epaxos.protocols.interface import NOTHING
 
 
 def owner(id_: InstanceId, ballot: Ballot, n: int) -> ReplicaId:
@@ -47,6 +48,20 @@ def propose(
     _vote(state, instance, ballot, payload, dep)
     state.send(with_batch, Accept(id=instance.id, ballot=ballot, payload=None, dep=dep))
     state.send(state.others_than(with_batch), Accept(id=instance.id, ballot=ballot, payload=payload, dep=dep))
+
+
+def propose_early(state: State, instance: Instance, dep: Vector, with_batch: tuple[ReplicaId, ...]) -> None:
+    """Begin the slow path with a Proposal, which waits for no disk. This replica's vote follows like any other (E6).
+
+    A crash may lose every record of the instance here. Ballot 0 has one value all the same: its PreAccept has left, so
+    the slot is reserved, and no later incarnation proposes at ballot 0 (E2).
+    """
+    batch = instance.batch
+    assert batch is not None
+    state.send(with_batch, Proposal(id=instance.id, ballot=0, payload=None, dep=dep), NOTHING)
+    state.send(state.others_than(with_batch), Proposal(id=instance.id, ballot=0, payload=batch, dep=dep), NOTHING)
+    _vote(state, instance, 0, batch, dep)
+    state.send(state.others, _vote_message(instance))
 
 
 def unasked(state: State, instance: Instance, batch: Batch, dep: Vector) -> None:
@@ -122,8 +137,9 @@ def on_accept(state: State, peer: ReplicaId, message: Accept) -> Instance | None
     else:
         _vote(state, instance, message.ballot, payload, message.dep)
         state.send(state.others, _vote_message(instance))
-    # the proposer logged its own vote before the Accept left, so the Accept counts as that vote
-    _count(instance, message.ballot, message.payload is NOP, message.dep, peer)
+    # An Accept left after its sender's vote was durable, so it counts as that vote. A Proposal did not wait (S75).
+    if not isinstance(message, Proposal):
+        _count(instance, message.ballot, message.payload is NOP, message.dep, peer)
     return instance
 
 

@@ -43,7 +43,7 @@ _PHASES: Final = ("unknown", "init", "pre", "acc", "com", "executed")
 """
 _NAMES: Final = {phase: phase.name.lower() for phase in Phase}
 _MESSAGES: Final = (
-    *("PreAccept", "PreAcceptOK", "Accept", "AcceptOK", "Commit", "Recover", "RecoverOK"),
+    *("PreAccept", "PreAcceptOK", "Accept", "Proposal", "AcceptOK", "Commit", "Recover", "RecoverOK"),
     *("Validate", "ValidateOK", "ValidatePart", "Waiting", "Nack", "CommitQuery"),
 )
 

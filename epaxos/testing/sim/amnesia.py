@@ -12,7 +12,6 @@ from epaxos.command import NOP
 from epaxos.ids import MAX_SLOT
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import Commit, Recover
-from epaxos.protocols.epaxos.peer_hints import NEAR_US
 from epaxos.testing.checkers.record import Form, Incarnation
 from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients, Commands
@@ -46,8 +45,7 @@ class Amnesia:
         self._victim, self._parity, self._hole, self._is_recovered = node, between(self._rng, 0, 1), MAX_SLOT, False
         node.hang_disk(True)
         reader = min(others, key=lambda other: world.network.rtt_us(node.me, other.me))
-        is_near = world.network.rtt_us(node.me, reader.me) < NEAR_US
-        writes = between(self._rng, 3, 5) + is_near * swarm.limits.internal.reserved_slots
+        writes = between(self._rng, 3, 5) + swarm.limits.internal.reserved_slots
         apart_us = swarm.limits.batch_age_us + 2 * swarm.turn_us + 1  # each write is a batch
         for number in range(1, writes):
             world.after(number * apart_us, self._visit, node, self._set_another)

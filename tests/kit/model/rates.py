@@ -2,8 +2,8 @@
 
 A walk with a little of everything meets some bugs only once in millions of walks. So a walk has a profile. One in five
 is a mix. Three look for the situations in which recoveries have been got wrong most often, and one has checkpoints.
-Walks with scheduled instances have one more. `STANDOFF`, `AMNESIA` and `REMATCH` are never drawn: the number of a
-walk selects them.
+Walks with scheduled instances have one more. `STANDOFF`, `AMNESIA`, `STALL` and `REMATCH` are never drawn: the number
+of a walk selects them.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from epaxos.protocols.epaxos.messages import (
     Commit,
     PreAccept,
     PreAcceptOK,
+    Proposal,
     Recover,
     RecoverOK,
     Validate,
@@ -56,6 +57,8 @@ class WalkProfile:
     fatal: tuple[type[Message], ...] = ()
     """A replica that crashes does so right after its first message of a type drawn from these, unless it
     did before."""
+    stalls: bool = False
+    """True if the replicas are distant, and the disk of the next one to crash seldom syncs more than its limit."""
     silence: float = 0.3
     """The chance that a coordinator falls silent."""
     brisk: float = 0.5
@@ -243,6 +246,30 @@ AMNESIA: Final = WalkProfile(
 )
 """Coordinators lose the record of what they have just sent or decided (E1, F2)."""
 
+STALL: Final = WalkProfile(
+    name="stall",
+    losses={
+        PreAccept: (0.0, 0.0, 0.3),
+        Accept: (0.0, 0.5),
+        Proposal: (0.0, 0.5),
+        AcceptOK: (0.0, 0.5),
+        Commit: (0.5, 1.0),
+        Recover: (0.3, 0.6),
+    },
+    lates={Proposal: (0.0, 0.5)},
+    commands=(1, 2, 2),
+    more=0.3,
+    recoveries=(0, 1, 2),
+    one_victim=0.0,
+    crashes=(1, 1, 2),
+    fatal=(Proposal, Commit, Commit),
+    stalls=True,
+    silence=0.1,
+    alone=(0.01, 0.05),
+    eager=(0.9, 0.3),
+)
+"""Peers decide an instance, or begin to, and its coordinator loses every record of it (E6)."""
+
 REMATCH: Final = WalkProfile(
     name="rematch",
     losses={
@@ -264,7 +291,7 @@ REMATCH: Final = WalkProfile(
 """A longer `DUEL`: a replica with an old vote promises several later ballots, and votes in none of them (S1)."""
 
 PROFILES: Final = (MEDLEY, DUEL, RIVALS, RELAPSE, AGED)
-_NEVER_DRAWN: Final = {profile.name: profile for profile in (STANDOFF, AMNESIA, REMATCH)}
+_NEVER_DRAWN: Final = {profile.name: profile for profile in (STANDOFF, AMNESIA, STALL, REMATCH)}
 
 
 def draw(rng: random.Random, name: str | None = None, *, has_kinds: bool = False) -> WalkProfile:

@@ -41,6 +41,8 @@ class Scope:
     """True if each save reaches the disk by its own event. Otherwise urgent ones do so within the step."""
     is_near: bool = False
     """True if a PreAccept leaves before its record is durable, so that a crash may lose the record (E1)."""
+    is_distant: bool = False
+    """True if the disks of coordinators are slow, and the peers' votes decide an instance without them (E6)."""
     is_lean: bool = False
     """True if answers arrive only after the registration and in the order of the lanes, and votes only at a replica
     that has voted at their ballot. Earlier ones are merely stored, and multiply the states. Nacks are lost: with one
@@ -213,6 +215,14 @@ _ALL: Final = (
         commands=_SAME,
         restarts=1,
         is_near=True,
+        is_lean=True,
+    ),
+    Scope(
+        name="stall",
+        description="one command that does not wait for its coordinator's slow disk, and one crash with a restart",
+        commands=((0, "k"),),
+        restarts=1,
+        is_distant=True,
         is_lean=True,
     ),
     _pair(Plan(VOTED, _BC), Plan()),

@@ -21,7 +21,7 @@ from tests.kit.model.scope import Scope
 from tests.kit.model.site import Deliver, Event, Fire, Recover, Site, Sync, What
 
 _STEPS_A_COLLECTION: Final = 64
-_LIMITS: Final = INTERNAL_LIMITS._replace(reserved_slots=0)
+_LIMITS: Final = INTERNAL_LIMITS._replace(reserved_slots=0, distant_reserved_slots=0)
 """Only slots in use are reserved. Each further one would be one more instance after a restart."""
 NOWHERE: Final = -1
 """The local state after a step that broke an invariant."""
@@ -66,12 +66,13 @@ class Table:
         site = Site(
             me,
             scope.n,
-            slow_disk=scope.slow_disk,
+            slow_disk=scope.slow_disk or (scope.is_distant and bool(scope.lanes[me])),
             mortal=scope.restarts > 0,
             asked=True,
             core=scope.core,
             limits=_LIMITS,
             is_near=scope.is_near,
+            is_distant=scope.is_distant,
         )
         return self._number(site)
 

@@ -28,7 +28,7 @@ from epaxos.protocols.epaxos.kinds import IMMEDIATE, UNANIMOUS, VOTED, Plan, bit
 from epaxos.testing.sim.workers import as_ready
 from tests.kit.model.executing import ExecutingSite, Moments
 from tests.kit.model.invariants import Broken, Facts, Judge, check_restart
-from tests.kit.model.rates import AMNESIA, DISORDER, REMATCH, STANDOFF, draw
+from tests.kit.model.rates import AMNESIA, DISORDER, REMATCH, STALL, STANDOFF, draw
 from tests.kit.model.scope import CHECKPOINT, Scope
 from tests.kit.model.site import Crash, Deliver, Event, Fire, Move, Recover, Resend, Submit, Sync, What
 
@@ -43,7 +43,15 @@ _ROUNDS: Final = 12
 """The most rounds of recoveries in the second part."""
 _SETTLING_MAX: Final = 1_000
 _CYCLE: Final = 16
-_SELECTED: Final = {4: AMNESIA.name, 6: STANDOFF.name, 11: AMNESIA.name, 12: REMATCH.name, 14: STANDOFF.name}
+_SELECTED: Final = {
+    4: AMNESIA.name,
+    6: STANDOFF.name,
+    10: STALL.name,
+    11: AMNESIA.name,
+    12: REMATCH.name,
+    14: STANDOFF.name,
+    15: STALL.name,
+}
 """The profiles of the walks with these places in each cycle, unless a profile is given. Only odd ones have kinds."""
 _RESERVED_SLOTS: Final = (0, 2)
 """The values of `InternalLimits.reserved_slots`. Each reserved slot is one more instance after a restart."""
@@ -57,6 +65,8 @@ _NEAR: Final = 4
 """In every second run of this many walks, a PreAccept does not wait for a slow disk to have its record (E1)."""
 _SYNC_COMES: Final = 0.5
 """The chance, before each move, that one of the waiting saves reaches its disk, if the disks are slow."""
+_STALL_ENDS: Final = 0.03
+"""The same for a disk that stalls."""
 _LATE_COMES: Final = 0.04
 """The chance, before each move, that a late message starts to move."""
 
@@ -180,13 +190,22 @@ class Walk:
         self.core = self._majority() if self.has_kinds and rng.random() < _CORES else 0
         self.profile = profile = draw(rng, walker.profile or _SELECTED.get(number % _CYCLE), has_kinds=self.has_kinds)
         self.slow_disk |= bool(profile.crashes)
-        is_near = bool(profile.crashes) or (self.slow_disk and number // _NEAR % 2 == 1)
+        is_near = not profile.stalls and (bool(profile.crashes) or (self.slow_disk and number // _NEAR % 2 == 1))
         limits = INTERNAL_LIMITS._replace(reserved_slots=rng.choice(_RESERVED_SLOTS)) if is_near else INTERNAL_LIMITS
+        if profile.stalls:
+            limits = limits._replace(reserved_slots=0, distant_reserved_slots=rng.choice(_RESERVED_SLOTS))
         if profile.competitors:
             limits = limits._replace(competitors=rng.choice(profile.competitors))
         self.sites = [
             ExecutingSite(
-                i, self.n, slow_disk=self.slow_disk, moments=moments, core=self.core, limits=limits, is_near=is_near
+                i,
+                self.n,
+                slow_disk=self.slow_disk,
+                moments=moments,
+                core=self.core,
+                limits=limits,
+                is_near=is_near,
+                is_distant=profile.stalls,
             )
             for i in range(self.n)
         ]
@@ -266,7 +285,7 @@ class Walk:
             if (unsynced := self._unsynced) is None:
                 unsynced = self._unsynced = self._waiting_for_disks()
             if unsynced and rng.random() < _SYNC_COMES:
-                self._on_event(rng.choice(unsynced), Sync())
+                self._sync_unless_stalled(rng.choice(unsynced))
             elif self.under_way and rng.random() > self.alone:
                 self._deliver(-1 if self.brisk else int(rng.random() * len(self.under_way)))
             elif not self._something() and not self.under_way and not self.late and not unsynced:
@@ -276,6 +295,12 @@ class Walk:
         for site in self.sites:
             self.judge.execution(found, site.ran)
         decided.update("nop" if payload is None else "value" for payload, _ in found.values())
+
+    def _sync_unless_stalled(self, who: int) -> None:
+        site = self.sites[who]
+        is_stalled = self.profile.stalls and who == self.crashing and site.durable > 0  # its limit comes first
+        if not is_stalled or self.rng.random() < _STALL_ENDS:
+            self._on_event(who, Sync())
 
     def _waiting_for_disks(self) -> list[int]:
         """Return the replicas with records that wait for the disk: a slow one, or a snapshot that waits for any."""

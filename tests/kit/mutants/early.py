@@ -79,13 +79,27 @@ EARLY: Final[tuple[Mutant, ...]] = (
         "left_ballots",
         "fast-beside-a-recovery",
         "a coordinator decides on the fast path after it has joined a recovery (I11)",
-        (_EPAXOS + "coordinator", " or not leading.has_ballot0 or instance.bal or state.me", " or state.me"),
+        (_EPAXOS + "coordinator", "Phase.PRE or not leading.has_ballot0 or instance.bal:", "Phase.PRE:"),
+        (
+            _EPAXOS + "coordinator",
+            "if acks >= quorums.slow and state.",
+            "if not instance.bal and acks >= quorums.slow and state.",
+        ),
         # The slow path stays closed. There the replica's own check would stop it before the invariant sees anything.
         (
             _EPAXOS + "coordinator",
             "elif acks >= quorums.slow and (",
             "elif not instance.bal and acks >= quorums.slow and (",
         ),
+    ),
+    replace(
+        _bug(
+            "backed_proposals",
+            "a-proposal-counts-an-unsynced-answer",
+            "the coordinator's own answer completes the majority of a Proposal, although its disk lacks it (E6)",
+            (_EPAXOS + "coordinator", "if acks >= quorums.slow and state.", "if acks + 1 >= quorums.slow and state."),
+        ),
+        needs=("stall",),
     ),
     _bug(
         "true_evidence",

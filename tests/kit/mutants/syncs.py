@@ -1,4 +1,4 @@
-"""Bugs in the rules that spare a write its syncs: reserved slots (E1 … E4) and required acceptors (F1 … F4).
+"""Bugs in the rules that spare a write its syncs: reserved slots (E1 … E6) and required acceptors (F1 … F4).
 
 They show only if a coordinator crashes at the right moment, so they are sought in the walks that aim at that.
 """
@@ -10,9 +10,9 @@ from typing import Final
 from tests.kit.mutants.base import Mutant
 
 
-def _mutant(name: str, story: str, module: str, right: str, wrong: str) -> Mutant:
+def _mutant(name: str, story: str, module: str, right: str, wrong: str, profile: str = "amnesia") -> Mutant:
     edit = f"epaxos.protocols.epaxos.{module}", right, wrong
-    return Mutant(name=name, story=story, edits=(edit,), where="walks", profile="amnesia", n=3)
+    return Mutant(name=name, story=story, edits=(edit,), where="walks", profile=profile, n=3)
 
 
 SYNCS: Final[tuple[Mutant, ...]] = (
@@ -52,5 +52,21 @@ SYNCS: Final[tuple[Mutant, ...]] = (
         "coordinator",
         "join(state.reserved, tuple(",
         "join(state.zero, tuple(",
+    ),
+    _mutant(
+        "a-proposal-is-a-vote",
+        "a Proposal counts as the vote of its sender, whose disk may never get that vote (E6)",
+        "accept_round",
+        "if not isinstance(message, Proposal):",
+        "if True:",
+        "stall",
+    ),
+    _mutant(
+        "fast-without-the-own-record",
+        "equal answers of the peers decide on the fast path, and the coordinator's disk has nothing (E6)",
+        "coordinator",
+        "        if state.me not in leading.acks:\n",
+        "        if state.me not in leading.acks and acks < quorums.fast:\n",
+        "stall",
     ),
 )

@@ -115,7 +115,7 @@ def test_a_coordinator_of_seven_waits_for_the_fast_quorum_until_the_fast_path_ti
 def test_the_fast_path_timeout_also_starts_if_the_local_sync_completes_the_slow_quorum() -> None:
     """From eleven replicas on a fast quorum is larger by two: the count may step over the slow one."""
     cluster = ByHand(11)
-    cluster.measure(0, *[50_000] * 11)
+    cluster.measure(0, *[4_000] * 11)  # distant peers would not wait for this sync
     cluster.hold_disk.add(0)
     cluster.submit(0, set_("k", "v"))
     for peer in range(1, 7):
@@ -123,7 +123,7 @@ def test_the_fast_path_timeout_also_starts_if_the_local_sync_completes_the_slow_
     cluster.hold_disk.remove(0)
     cluster.sync(0)
     assert not cluster.pick(Accept)
-    cluster.wait(50_000 + 12_500 + 1_000)
+    cluster.wait(4_000 + 1_000 + 1_000)
     assert len(cluster.pick(Accept)) == 10
 
 

@@ -8,7 +8,8 @@ arrival. To *register* a batch is to enter it into the conflict index, so that a
 A scheduled batch waits for its farthest quorum member, so it is slower than an immediate batch that meets no conflict.
 A batch is therefore scheduled only if two things hold. Conflicting batches of different sites have lately been in
 flight together (an *overlap*). And another site has just used one of the batch's keys (the batch is *contended*).
-Around a checkpoint, all batches are scheduled (`Notice`). A wrong choice costs time, never safety.
+Around a checkpoint, all batches are scheduled (`Notice`). So are those of a replica whose disk stalls (E6). A wrong
+choice costs time, never safety.
 
 The choice has two limits. First, an order quorum must be a majority. Any two order quorums then share a replica, whose
 acknowledgements order two conflicting batches.
@@ -101,9 +102,9 @@ class Notice:
         """True if a new batch will probably be in flight together with a checkpoint, and gains from being scheduled."""
         if len(batch.data) > BURST_BYTES:
             self.until_us = None
-        return self.until_us is not None and self.state.now.mono_us < self.until_us and self._is_calm()
+        return self.until_us is not None and self.state.now.mono_us < self.until_us and self.is_calm()
 
-    def _is_calm(self) -> bool:
+    def is_calm(self) -> bool:
         """True if all peers are linked and punctual, and no link has a queue.
 
         A scheduled batch is recovered if one acknowledgement is late, which costs more than the slow path.
@@ -117,7 +118,7 @@ class Notice:
         Returns False, and does neither, if the checkpoint should be submitted at once.
         """
         state = self.state
-        if self.waiting is not None or not self._is_calm():
+        if self.waiting is not None or not self.is_calm():
             return False
         self.waiting = checkpoint
         self.on_notice()
@@ -165,7 +166,7 @@ class Contention:
         self.seen = 0
         """The number of PreAccepts of all lanes that this replica has seen."""
         self.scheduled = 0
-        """The number of those PreAccepts that were scheduled."""
+        """The number of those PreAccepts that were scheduled, as on hot keys."""
         self._known: deque[tuple[int, Vector]] = deque()
         """A history of the last `RECENT_US`. Each entry is (monotonic time, each lane's highest slot known by then)."""
         self._ways_us: dict[ReplicaId, deque[int]] = {}
@@ -185,7 +186,9 @@ class Contention:
         state = self.state
         known = self._known
         self.seen += 1
-        self.scheduled += message.kind != IMMEDIATE
+        # Without a fixed quorum, only a slow disk leaves a coordinator out of its order quorum. That is not contention.
+        if message.kind != IMMEDIATE and (state.fixed_quorum or message.oq >> message.id.lane & 1):
+            self.scheduled += 1
         if known and known[-1][0] > state.now.mono_us:
             known[-1] = known[-1][0], tuple(state.highest)
         else:
@@ -240,17 +243,22 @@ class Contention:
         since that saves a round of votes. Otherwise the nearest peers replace the members that are not well. A replica
         whose own disk is slow leaves itself out if enough peers are well, since every site would wait for its syncs
         (L8).
+
+        While its disk stalls, a distant replica schedules batches on any key. It cannot use the fast path, and the
+        votes of its peers then take a round trip and a half, instead of the slow path's two (E6).
         """
         state = self.state
         if self.forced is not None:
             plan = self.forced
             self.forced = None
             return plan._replace(process_at=state.now.cluster_us + plan.process_at) if plan.kind else self.immediate()
-        is_noticed = self._notice.applies(batch)
-        if not (is_noticed or self.overlaps) or not self.gains() or not (is_noticed or self._is_contended(batch)):
+        stalls = state.disk.stalls(state.now.mono_us) and state.spares_own_disk
+        is_any_key = self._notice.applies(batch) or (stalls and self._arrives_in_time(batch))
+        if not (is_any_key or self.overlaps) or not self.gains() or not (is_any_key or self._is_contended(batch)):
             return self.immediate()
         well = [peer for peer in state.others if state.peers.is_well(peer, state.now.mono_us)]
-        if len(well) < state.quorums.slow or not state.disk.is_slow(2 * state.retry_us, state.now.mono_us):  # L8
+        is_slow = stalls or state.disk.is_slow(2 * state.retry_us, state.now.mono_us)
+        if len(well) < state.quorums.slow or not is_slow:  # L8
             well.insert(0, state.me)
         if len(well) < state.quorums.slow:
             return self.immediate()
@@ -261,6 +269,10 @@ class Contention:
         well.sort(key=lambda peer: (not state.fixed_quorum >> peer & 1 or rtt_us[peer] > far_us, rtt_us[peer]))
         oq = bitmap(well[: state.quorums.slow])
         return Plan(UNANIMOUS if oq == state.fixed_quorum else VOTED, oq, UNTIMED)
+
+    def _arrives_in_time(self, batch: Batch) -> bool:
+        """True if the batch would hardly be late, and so be recovered. A barrier is not worth that risk."""
+        return len(batch.data) <= BURST_BYTES and not batch.is_barrier and self._notice.is_calm()
 
     def gains(self) -> bool:
         """True if scheduling is enabled and can help. It cannot if a majority is within a few milliseconds.

@@ -15,7 +15,6 @@ from functools import reduce
 from epaxos.command import NOP
 from epaxos.ids import EPOCH, Frontier, InstanceId, Vector, join
 from epaxos.protocols.epaxos.instance import Instance, Phase, record_id, record_key
-from epaxos.protocols.epaxos.reservation import stored_high_water_mark
 from epaxos.protocols.epaxos.state import State
 from epaxos.protocols.interface import Evidence, Salvaged
 
@@ -23,29 +22,9 @@ from epaxos.protocols.interface import Evidence, Salvaged
 def salvage(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
     """Yield a decision for every unexecuted id that a record names or depends on. An unknown id becomes a NOP.
 
-    A coordinator reserves slots ahead of their use (E2). Say that A has reserved up to 64, has used 10, and restarts.
-    Other instances may then depend on all 64. The unused ones are certainly empty, so they are not reported as missing,
-    which would tell the operator that writes may be lost.
+    A reserved slot without a batch is missing too, even if its owner has survived. The lost peers may have decided a
+    write there that never reached the owner's disk (E6).
     """
-    owners = {state.me: state for state in states}
-    for guess in _guesses(states, executed):
-        owner = owners.get(guess.id.lane)
-        is_unused = guess.evidence is Evidence.MISSING and owner is not None and _is_reserved(owner, guess.id)
-        yield guess._replace(evidence=Evidence.COMMITTED) if is_unused else guess
-
-
-def _is_reserved(owner: State, id_: InstanceId) -> bool:
-    """True if the slot's owner had reserved it, and has a record of it.
-
-    The owner writes such a record when it begins to recover its reserved slots after a restart.
-
-    The reservation alone proves nothing. In an old copy of a disk, the slot may be reserved and without a record
-    although the replica went on to use it.
-    """
-    return id_.slot <= stored_high_water_mark(owner.log) and owner.load(id_) is not None
-
-
-def _guesses(states: Sequence[State], executed: Frontier) -> Iterator[Salvaged]:
     copies: dict[InstanceId, list[Instance]] = {}
     for state in states:
         for instance in _unexecuted(state, executed):

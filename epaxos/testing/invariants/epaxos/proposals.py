@@ -6,12 +6,14 @@ from collections import defaultdict
 
 from epaxos.command import NOP, Payload
 from epaxos.engine.epochs.position import is_checkpoint
-from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector, covers
+from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector, covers, join
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.messages import Accept, AcceptOK
+from epaxos.protocols.epaxos.messages import Accept, AcceptOK, PreAcceptOK, Proposal
 from epaxos.protocols.interface import Order
+from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
+from epaxos.testing.invariants.epaxos.stored import stored
 
 
 class OneProposal(Invariant):
@@ -45,6 +47,31 @@ class OneProposal(Invariant):
                 raise self.no(
                     f"votes for {message.id} at ballot {message.ballot} differ between {incarnation} and {where}"
                 )
+
+
+class BackedProposals(Invariant):
+    """A Proposal covers the durable answers of a majority. Its sender counts only by a record on its disk (E6)."""
+
+    name = "backed_proposals"
+    reason = "A read or a conflicting command may meet a decided write at only one replica, which must remember it."
+    inside = True
+    messages = (PreAcceptOK, Proposal)
+
+    def __init__(self, record: Record) -> None:
+        super().__init__(record)
+        self._answers: dict[InstanceId, dict[ReplicaId, Vector]] = defaultdict(dict)
+
+    def sent(self, incarnation: Incarnation, peers: tuple[ReplicaId, ...], message: Message) -> None:
+        if isinstance(message, PreAcceptOK):  # `durable_words` has found it on the disk
+            self._answers[message.id][incarnation.replica] = message.dep
+        elif isinstance(message, Proposal) and (replicas := self.record.replicas()):
+            answers = list(self._answers[message.id].values())
+            own = stored(replicas[incarnation.replica].disk, message.id, len(replicas))
+            if own is not None and own.ack_dep is not None:
+                answers.append(own.ack_dep)
+            covered = sum(join(message.dep, answer) == message.dep for answer in answers)
+            if covered < quorums(len(replicas)).slow:
+                raise self.no(f"{incarnation} sends {message}, which covers only {covered} durable answers")
 
 
 Value = tuple[bool, Vector]
