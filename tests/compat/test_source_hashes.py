@@ -5,6 +5,12 @@ Otherwise a start after `kill -9` would refuse unedited code. It needs no pytest
     python -m tests.compat.test_source_hashes
 """
 
+import importlib
+import sys
+import tempfile
+from pathlib import Path
+from unittest import mock
+
 from epaxos.objects.schema import schema_of
 from epaxos.sqlite.revisions import revision_of
 from tests.support.releases import module_of
@@ -49,6 +55,8 @@ class Shop(epaxos.Replicated, transient=["cache"]):
 
     @epaxos.writes("width", version=2)
     def label(self, width: int, name="a" "b") -> str:
+        import json
+        from os import path
         logging.info("at %s", width)
         return (
             f"{name}" f"" "x" f"{name!r:>{width}}{width:.2f}{{}}{width=}{name:}" f"{f'{name}'}\n"
@@ -73,17 +81,34 @@ class Bank(epaxos.SqliteMachine):
     def run(self, execute, command):
         return execute(f"SELECT {LIMIT:d}", command)[0][0]
 '''
+PACKAGE = {
+    "__init__": "from . import plugins",
+    "rules": "RULES = {}\ndef rule(function): RULES[function.__name__] = function",
+    "plugins": "import pinned_till.rules as rules\n@rules.rule\ndef vip(): return 1\nrules.RULES['flat'] = int",
+    "till": "import epaxos\nfrom .rules import RULES\n"
+    "class Till(epaxos.SqliteMachine):\n def run(self, execute, command): return RULES[command]()",
+}
+"""A registry that another module fills."""
 PINNED = {
-    "label": "2+07b588f8.4c5d472c(0)",
-    "sort": "1+07b588f8.38d63f8d()",
+    "label": "2+07b588f8.8f0c653f(0)",
+    "sort": "1+07b588f8.ce5373ea()",
     "visits.add": "1+07b588f8.00000000()",
     "run": "11dde4b7",
+    "registry": "004feb14",
 }
+
+
+def hash_of_package():
+    with tempfile.TemporaryDirectory() as top, mock.patch.object(sys, "path", [top, *sys.path]):
+        Path(top, "pinned_till").mkdir()
+        for name, text in PACKAGE.items():
+            Path(top, "pinned_till", f"{name}.py").write_text(text)
+        return revision_of(importlib.import_module("pinned_till.till").Till).source
 
 
 def hashes():
     module = module_of(PROGRAM)
-    return schema_of(module.Shop).revisions | {"run": revision_of(module.Bank).source}
+    return schema_of(module.Shop).revisions | {"run": revision_of(module.Bank).source, "registry": hash_of_package()}
 
 
 def test_hashes_are_those_that_logs_have():

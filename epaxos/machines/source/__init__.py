@@ -2,7 +2,7 @@
 
 It reads the program's text, and no bytecode or value. So it is equal under every Python, library, tracer and setting.
 
-**The hash is a stored format.** Any change of what `files.py`, `syntax.py` or `search.py` find needs a cluster version:
+**The hash is a stored format.** Any change of what the modules of this package find needs a cluster version:
 otherwise a start after a crash would refuse unedited code. `tests/compat/test_source_hashes.py` pins it.
 """
 

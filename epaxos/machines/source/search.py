@@ -10,11 +10,21 @@ import ast
 import hashlib
 import inspect
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, Final
 
 from epaxos.machines.source.files import Program, program_of
-from epaxos.machines.source.syntax import FUNCTIONS, IMPORTS, Summary, bound_by, definitions, parse, summary_of
+from epaxos.machines.source.registries import Filler, fillers
+from epaxos.machines.source.syntax import (
+    FUNCTIONS,
+    IMPORTS,
+    Summary,
+    bound_by,
+    definitions,
+    origin_of,
+    parse,
+    summary_of,
+)
 
 NO_SOURCE: Final = "0" * 8
 """The hash of a method that comes with epaxos, or whose source is unknown."""
@@ -70,7 +80,8 @@ class Source:
         self._bodies = {base: self._classes(program, base) for base, program in self._programs.items()}
         self.machines = [scope for each in self._bodies.values() for scope in each]
         """The bodies of the classes, and of their bases."""
-        homes = {base.__module__: program for base, program in self._programs.items()}.values()
+        self._homes = {base.__module__: program for base, program in self._programs.items()}
+        homes = self._homes.values()
         kinds = dict.fromkeys(base for kind in records for base in kind.__mro__)
         self.records = [scope for kind in kinds for program in homes for scope in self._classes(program, kind)]
         self._initial: list[tuple[_Scope, ast.AST]] = []
@@ -81,6 +92,20 @@ class Source:
             file = program.file(name)
             self._modules[program, name] = file and _Scope(parse(file.text), program, file.package)
         return self._modules[program, name]
+
+    def fillers_of(self, scope: _Scope, name: str) -> Iterator[tuple[_Scope, ast.AST]]:
+        """Yield the statements with which other modules change a variable."""
+        for program, filler in self._fillers.get(name, ()):
+            if self.module(program, filler.owner) is scope and (module := self.module(program, filler.module)):
+                yield module, filler.statement
+
+    @cached_property
+    def _fillers(self) -> dict[str, list[tuple[Program, Filler]]]:
+        found: dict[str, list[tuple[Program, Filler]]] = {}
+        for home, program in self._homes.items():
+            for filler in fillers(program, home):
+                found.setdefault(filler.name, []).append((program, filler))
+        return found
 
     def _defining(self, program: Program, value: Any) -> list[tuple[_Scope, ast.AST]]:
         """Return the statements with the qualified name of a class or a function."""
@@ -182,6 +207,7 @@ class _Search:
     def _look_up(self, scope: _Scope, name: str) -> None:
         if not (name in scope.names or "*" in scope.names) or not self._is_new((scope, name)):
             return
+        self._left += self._source.fillers_of(scope, name)
         for node in scope.names.get(name, ()):
             if not isinstance(node, IMPORTS):
                 self._left.append((scope, node))
@@ -191,7 +217,7 @@ class _Search:
                     self._import(scope, node, alias)
         for node in scope.names.get("*", ()):
             assert isinstance(node, ast.ImportFrom)
-            if module := self._source.module(scope.program, _origin(scope, node)):
+            if module := self._source.module(scope.program, origin_of(scope.package, node)):
                 self._look_up(module, name)
 
     def _import(self, scope: _Scope, node: ast.Import | ast.ImportFrom, alias: ast.alias) -> None:
@@ -201,8 +227,8 @@ class _Search:
             names = [".".join(steps[:count]) for count in range(1, len(steps) + 1)]
             origin = None
         else:
-            names = [f"{_origin(scope, node)}.{alias.name}"]
-            origin = self._source.module(scope.program, _origin(scope, node))
+            names = [f"{origin_of(scope.package, node)}.{alias.name}"]
+            origin = self._source.module(scope.program, origin_of(scope.package, node))
         modules = [module for name in names if (module := self._source.module(scope.program, name))]
         self._open |= dict.fromkeys(modules)
         if origin is not None:
@@ -213,11 +239,6 @@ class _Search:
 
 def _is_called(node: ast.AST, name: str) -> bool:
     return getattr(node, "name", "") == name
-
-
-def _origin(scope: _Scope, node: ast.ImportFrom) -> str:
-    package = scope.package.rsplit(".", node.level - 1)[0] if node.level else ""
-    return ".".join(filter(None, [package, node.module]))
 
 
 def _is_declaration(member: ast.stmt) -> bool:

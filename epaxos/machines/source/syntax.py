@@ -75,7 +75,12 @@ def _fields(node: ast.AST) -> dict[str, Any]:
         for name, value in ast.iter_fields(node)
         if name not in _IGNORED
     }
-    return {name: fields[name] for name in sorted(fields) if fields[name] is not None and fields[name] != []}
+    return {name: fields[name] for name in sorted(fields) if not _is_empty(fields[name])}
+
+
+def _is_empty(value: object) -> bool:
+    """A flag that is not set is 0, such as `is_lazy` of an import. False is the value of `case False`."""
+    return value is not False and value in (None, [], 0)
 
 
 def _plain(node: Any) -> Any:
@@ -153,7 +158,16 @@ def definitions(block: Sequence[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
             if isinstance(callee, ast.Attribute) and _root(callee) in own:  # as `@fee.register`
                 yield _root(callee), statement
             elif isinstance(callee, ast.Name) and callee.id in functions:  # as `@rule`, which fills `RULES`
-                yield from ((name, statement) for name in _changed_by(functions[callee.id]))
+                yield from ((name, statement) for name in changed_by(functions[callee.id]))
+
+
+def changes(block: Sequence[ast.AST]) -> Iterator[tuple[list[str], ast.AST]]:
+    """Yield each dotted name that a block calls, decorates with or assigns to, as its steps, and with its statement."""
+    for statement in dict.fromkeys(node for _, node in _bindings(block)) | dict.fromkeys(block):
+        targets = [] if _is_idle(statement) else [*map(_target, _within([statement]))]
+        for target in filter(None, [*targets, *_callees(statement)]):
+            if steps := _steps(target):
+                yield steps, statement
 
 
 def _bindings(block: Iterable[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
@@ -182,11 +196,17 @@ def _callees(statement: ast.AST) -> list[ast.expr]:
     return [each.func if isinstance(each, ast.Call) else each for each in calls]
 
 
-def _changed_by(function: ast.AST) -> set[str]:
+def changed_by(function: ast.AST) -> set[str]:
     """Return the names from outside that a function, or one in it, changes."""
     nodes = list(ast.walk(function))
     local = frozenset().union(*(_bound_in(each) for each in nodes if isinstance(each, _SCOPES)))
     return {_changed(each) for each in nodes} - local - {""}
+
+
+def origin_of(package: str, node: ast.ImportFrom) -> str:
+    """Return the full name of the module from which a statement in `package` imports."""
+    package = package.rsplit(".", node.level - 1)[0] if node.level else ""
+    return ".".join(filter(None, [package, node.module]))
 
 
 def bound_by(alias: ast.alias) -> str:
@@ -196,14 +216,24 @@ def bound_by(alias: ast.alias) -> str:
 
 def _changed(node: Any) -> str:
     """Return `RATES` for `RATES = …`, `RATES["eu"] = …` and the statement `RATES.update(…)`. Otherwise return ""."""
+    return _root(_target(node))
+
+
+def _target(node: Any) -> Any:
+    """Return the target of an assignment, or the method of a statement that calls one. Otherwise return None."""
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and isinstance(node.value.func, ast.Attribute):
-        node = node.value.func
-    elif not isinstance(getattr(node, "ctx", None), ast.Store):
-        return ""
-    return _root(node)
+        return node.value.func
+    return node if isinstance(getattr(node, "ctx", None), ast.Store) else None
 
 
 def _root(node: Any) -> str:
+    return next(iter(_steps(node)), "")
+
+
+def _steps(node: Any) -> list[str]:
+    """Return `rules`, `RATES` and `add` for `rules.RATES["eu"].add`, or nothing unless it begins with a name."""
+    steps = []
     while isinstance(node, ast.Attribute | ast.Subscript):
+        steps += [node.attr] if isinstance(node, ast.Attribute) else []
         node = node.value
-    return getattr(node, "id", "")
+    return [node.id, *reversed(steps)] if isinstance(node, ast.Name) else []

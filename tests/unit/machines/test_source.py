@@ -14,11 +14,34 @@ FILES = {
     "rates": "BASE = 1\nUNUSED = 2\ndef tax(): return 3\n",
     "starred": "STAR = 4\n",
     "late": "LATE = 5\n",
+    "registry": """
+HOOKS = {}
+OTHERS = []
+def hook(name):
+    def add(function):
+        HOOKS[name] = function
+    return add
+""",
+    "api": "from .registry import hook\n",
+    "plugins": """
+from . import api, registry, more_plugins
+from .registry import HOOKS as TAKEN
+
+@api.hook("vip")
+def vip(): return 28
+
+TAKEN["flat"] = 29
+registry.OTHERS.append(31)
+def unrelated(): return 32
+""",
+    "more_plugins": "from . import registry\nregistry.HOOKS.update(late=30)\n",
+    "not_imported": "from . import registry\nregistry.HOOKS.update(never=33)\n",
     "shop": """
 import functools, logging
 from math import floor as rounded
 import epaxos
-from . import rates
+from . import plugins, rates
+from .registry import HOOKS
 from .rates import BASE as FEE
 from .starred import *
 
@@ -72,7 +95,7 @@ class Shop(epaxos.Replicated, transient=["cache"]):
         return rounded(amount * FEE + rates.tax() + STAR + LATE + TABLE["eu"] + BONUS)
 
     def count(self, step):
-        self.total += 17 + LOCAL + chosen() + len(RULES) + priced(step) + self.LATER
+        self.total += 17 + LOCAL + chosen() + len(RULES) + priced(step) + self.LATER + len(HOOKS)
 
     @epaxos.reads
     def get(self):
@@ -113,6 +136,7 @@ def revision(cls):
 def test_hash_sees_each_definition_that_the_method_names(load):
     numbers = "BASE = 1", "return 3", "STAR = 4", "LATE = 5", "] = 7", "= 10", "fee(12", "count(16", "+= 17"
     numbers += "= 20", "== 21", "return 22", "return 23", "return 24", "rule(25", "return 26", "= 27"
+    numbers += "return 28", "= 29", "late=30"
     edits = [
         *((each, f"{each}0") for each in numbers),
         ('"1.00"', '"0.90"'),
@@ -124,6 +148,7 @@ def test_hash_sees_each_definition_that_the_method_names(load):
 
 def test_hash_ignores_all_else(load):
     numbers = "UNUSED = 2", "amount = 6", ", 11", '"13', "# 14", '"15', "return 18", "amount = 19", "A docstring"
+    numbers += "append(31", "return 32", "never=33"
     edits = [
         *((each, f"{each}0") for each in numbers),
         ("        return rounded(", "        pass\n        return rounded(\n"),
