@@ -4,7 +4,10 @@ Say that A restarts with a hundred reserved slots to recover. Each of its answer
 would miss the fast path for that, and then wait for A's recovery. Without A's answer, the other peers decide the write
 sooner. So A keeps the PreAccept until its slots are decided and B has heard so. By then the write is usually decided.
 
-That only delays a message, so it cannot affect safety. `protocol` calls this module.
+A's own batches would name those slots too, and hold up the writes of their keys at all sites. So `protocol` pauses them
+while `is_recovering`.
+
+All that only delays messages, so it cannot affect safety.
 """
 
 from __future__ import annotations
@@ -45,6 +48,12 @@ class Deferral:
         """
         self.is_active = reserved_slots > self.state.limits.reserved_slots
 
+    @property
+    def is_recovering(self) -> bool:
+        """True while slots of that reservation are undecided here."""
+        state = self.state
+        return self.is_active and state.decided.low[state.me] < state.reserved[state.me]
+
     def defers(self, message: PreAccept) -> bool:
         """Keep the message and return True, unless a peer is taken for dead: the others may then be too few."""
         state = self.state
@@ -57,7 +66,7 @@ class Deferral:
     def on_own_decision(self, id_: InstanceId) -> None:
         """Set the timer if this was the last undecided slot that the replica had reserved."""
         state = self.state
-        if id_.slot <= state.reserved[state.me] <= state.decided.low[state.me]:
+        if id_.slot <= state.reserved[state.me] and not self.is_recovering:
             state.effects.append(SetTimer(timer=DEFERRAL, at_us=state.now.mono_us + state.peers.round_trip_us))
 
     def end(self) -> None:
