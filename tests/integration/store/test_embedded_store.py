@@ -300,6 +300,20 @@ async def test_the_limit_on_open_files_is_raised_for_the_clients_and_bounds_them
     assert most == min(limits.connections, files_max - OWN_FILES - MAX_STRANGERS)
 
 
+@pytest.mark.parametrize(("room", "taken"), [(3, 3), (100, 4)])
+async def test_two_ports_share_the_room_for_open_files(autojump_clock, cluster_text, nursery, monkeypatch, room, taken):
+    monkeypatch.setattr(system, "allow_files", lambda wanted: min(wanted, OWN_FILES + MAX_STRANGERS + room))
+    config = Config.parse(cluster_text(1))
+    listeners = [Listener(config.replica("CA").client) for _ in range(2)]
+    async with open_cluster(config, Kv) as cluster:
+        await cluster.start()
+        replica = cluster.replicas["CA"]
+        for each in listeners:
+            nursery.start_soon(partial(serve_clients, replica, [each], limits=replace(config.limits, connections=2)))
+        replies = [await ask(connect_to(each), "ping") for each in listeners * 2]
+        assert replies.count(b"+PONG\r\n") == replica.status()["clients"]["max"] == taken
+
+
 async def test_serve_clients_refuses_a_limit_on_open_files_that_leaves_no_room(
     autojump_clock, cluster_text, monkeypatch
 ) -> None:
