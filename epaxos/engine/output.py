@@ -35,6 +35,10 @@ class Output:
         """Add an event for the event log."""
         self.turn.notes.append(note)
 
+    def want_memory(self, size_bytes: int) -> None:
+        """Ask the driver to measure the free memory: see `Turn.wanted_bytes`."""
+        self.turn.wanted_bytes = max(self.turn.wanted_bytes, size_bytes)
+
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Add records to the next write batch, atomically with the others of this turn. None deletes a key.
 

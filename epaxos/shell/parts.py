@@ -85,6 +85,7 @@ class Parts(abc.ABC):
         "_delivered",
         "_device",
         "_durable",
+        "_announced_memory",
         "_free_space",
         "_inbox",
         "_is_in_turn",
@@ -231,6 +232,7 @@ class Parts(abc.ABC):
         """True if commands are waiting for the engine's next turn, or for enough other commands to fill a batch."""
         self._backlog_percent = 0
         """The disk's write backlog that the engine was last given, in percent of the store's maximum."""
+        self._announced_memory = False, 0
         self._free_space: FreeSpace | None = None
         """The free disk space that the engine was last given, or None before the first turn."""
         self._cluster_version = OLDEST_VERSION

@@ -21,7 +21,7 @@ def test_no_event_exhausts_the_memory_of_a_small_voter(event):
 
 @pytest.mark.slow
 def test_the_meter_notices_a_snapshot_that_does_not_give_way(monkeypatch):
-    monkeypatch.setattr("epaxos.kv.machine.PyKv.limit_copies", lambda self, can_copy: None)
+    monkeypatch.setattr("epaxos.kv.machine.PyKv.watch_memory", lambda *_: None)
     with pytest.raises(Broken, match="lacks"):
         lived(Case("raft", (4, 4, 1), 0.9, "strings_in_a_snapshot"))
 

@@ -14,9 +14,12 @@ import time
 from contextlib import suppress
 from typing import Final, Protocol as Interface
 
+from epaxos.engine.batching.gauge import PRECISION_BITS, FreeMemory
+from epaxos.engine.batching.headroom import ROOM_SHARE
 from epaxos.engine.batching.pressure import MemoryFull, Pressure
 from epaxos.engine.core import Engine
 from epaxos.ids import PeerId
+from epaxos.machines.interface import MEASURED_BYTES
 from epaxos.observe.log import Log
 from epaxos.shell.health import heap
 
@@ -38,10 +41,8 @@ STEP_BYTES: Final = 50_000_000
 is skipped."""
 SKIPPED_MAX: Final = 20
 """The most measurements that are skipped in a row."""
-LIMITS_EVERY_S: Final = 1.0
-"""How often the limits of the system are read."""
-SURVEY_EVERY_S: Final = 0.5
-"""The shortest interval between two surveys: the expensive measurements of freed memory."""
+SURVEY_EVERY_S: Final = 1.0
+"""The shortest interval between the expensive measurements: of the system's limits, and *surveys* of freed memory."""
 SURVEY_SHARE: Final = 0.005
 """The largest share of the time that surveys may take."""
 CLIENTS_SHARE: Final = 0.05
@@ -78,7 +79,12 @@ class MemoryLimit:
         """
         self.pressure = Pressure.NONE
         self.announced_bytes = 0
-        """`free_bytes` at the last `look`, rounded so that it seldom changes. 0 without a limit."""
+        """The free memory at the last `look`, rounded so that it seldom changes. 0 without a limit."""
+        self._told_bytes = 0
+        """The free memory in the last `inputs`. The next two attributes are of that time too."""
+        self._told_limit_bytes = 0
+        self._was_full = False
+        self._wanted_bytes = 0
         self.clients: Clients | None = None
         self._clients_bytes = 0
         self._awaits_snapshot = False
@@ -96,8 +102,13 @@ class MemoryLimit:
         self._is_on = self._has_default or setting_bytes > 0
         self._measure_s = self._limits_s = self._survey_s = 0.0
 
+    def want(self, size_bytes: int) -> None:
+        """Let the next `look` measure, and first tidy up unless so much is free. See `Turn.wanted_bytes`."""
+        self._wanted_bytes = size_bytes
+        self._measure_s = 0.0
+
     def look(self, engine: Engine | None = None) -> bool:
-        """Measure, unless that was done a moment ago. Return True if there is a new `input`.
+        """Measure, unless that was done a moment ago. Return True if there are new `inputs`.
 
         The replica counts as full while its `engine` awaits a snapshot.
         """
@@ -105,18 +116,28 @@ class MemoryLimit:
         if now_s < self._measure_s:
             return False
         self._measure_s = now_s + MEASURE_EVERY_S
+        wanted_bytes = self._wanted_bytes
+        self._wanted_bytes = 0
         try:
-            sizes = heap.sizes()
+            sizes = self._measure(wanted_bytes)
         except OSError:  # there is no /proc, or no descriptor is left
-            return False
-        self._take(sizes)
+            return wanted_bytes > 0
         free_bytes = min(self.limit_bytes, self._allowed_bytes) * WARNING_SHARE - sizes.resident_bytes
         steps = max(0, free_bytes // STEP_BYTES) if self._is_on else SKIPPED_MAX
         self._measure_s += min(steps, SKIPPED_MAX) * MEASURE_EVERY_S
-        if not self._is_on:
-            return False
+        if not self._is_on:  # a reload may have removed the limit
+            self.pressure = Pressure.NONE
+            return wanted_bytes > 0 or self._told_limit_bytes > 0
+        self._awaits_snapshot = engine is not None and engine.awaits_snapshot
+        has_news = wanted_bytes > 0 or abs(self._free_bytes - self._told_bytes) >= MEASURED_BYTES
+        if steps and now_s < self._limits_s and not (has_news or self.pressure or self._awaits_snapshot):
+            return False  # memory is plentiful, and about as it was
+        return self._judge(now_s, sizes) or has_news
+
+    def _judge(self, now_s: float, sizes: heap.Sizes) -> bool:
+        """Derive `limit_bytes`, `announced_bytes` and `pressure` from a measurement. Return True if one has changed."""
         if now_s >= self._limits_s:  # `docker update`, or the resize of a pod, changes the limit of a running process
-            self._limits_s = now_s + LIMITS_EVERY_S
+            self._limits_s = now_s + SURVEY_EVERY_S
             self._read_limits(sizes)
         told = self.limit_bytes, self.announced_bytes
         self.limit_bytes = self._setting_bytes or max(1, int(self._allowed_bytes * DEFAULT_SHARE))
@@ -130,7 +151,6 @@ class MemoryLimit:
             self._make_room()
         self.announced_bytes = _rounded(self._free_bytes)
         before = self.pressure
-        self._awaits_snapshot = engine is not None and engine.awaits_snapshot
         self.pressure = Pressure.FULL if self._awaits_snapshot else self._level()
         if self.pressure is before:
             return (self.limit_bytes, self.announced_bytes) != told
@@ -140,19 +160,14 @@ class MemoryLimit:
             self._log.event("memory_ok")
         return True
 
-    def free_bytes(self, wanted_bytes: int = 0) -> int:
-        """Return what the system would give this process now. Tidy up first, unless that is twice `wanted_bytes`.
-
-        `limits.memory_bytes` does not count, since a full replica must still serve pops. Neither do gaps between small
-        objects, which a long reply or a large table cannot use.
-        """
-        with suppress(OSError):
-            self._take(heap.sizes())
-            if self._free_bytes < 2 * wanted_bytes:
-                heap.MALLOC.trim()
-                self._take(sizes := heap.sizes())
-                self._read_limits(sizes)
-        return self._free_bytes
+    def _measure(self, wanted_bytes: int) -> heap.Sizes:
+        """Take the resident size. Tidy up first, unless the engine would find `wanted_bytes` free. Raises OSError."""
+        self._take(sizes := heap.sizes())
+        if wanted_bytes and wanted_bytes > ROOM_SHARE * self._free_bytes:
+            heap.MALLOC.trim()
+            self._take(sizes := heap.sizes())
+            self._read_limits(sizes)
+        return sizes
 
     def can_hold(self, size_bytes: int) -> bool:
         """True if the process can keep `size_bytes` more for a while, and stay below the level of the warning.
@@ -161,20 +176,32 @@ class MemoryLimit:
         """
         try:
             self._read_limits(heap.sizes())
-            free_bytes = min(self.free_bytes(self._allowed_bytes), heap.available_bytes())
+            self._measure(self._allowed_bytes)
+            free_bytes = min(self._free_bytes, heap.available_bytes())
         except OSError:
             return False
         limit_bytes = min(self._setting_bytes or self._allowed_bytes, self._resident_bytes + free_bytes)
         return self._resident_bytes + size_bytes <= WARNING_SHARE * limit_bytes
 
-    def input(self, me: PeerId) -> MemoryFull:
-        """Return the input that tells the engine of the last `look`."""
-        advice = self.advice if self.pressure is Pressure.FULL else ""
+    def inputs(self, me: PeerId) -> list[FreeMemory | MemoryFull]:
+        """Return the inputs that tell the engine of the last `look`."""
+        self._told_bytes = self._free_bytes
+        inputs: list[FreeMemory | MemoryFull] = [FreeMemory(self._free_bytes)]
+        is_full = self.pressure is Pressure.FULL
         limit_bytes = min(self.limit_bytes, int(DEFAULT_SHARE * self._allowed_bytes))
-        return MemoryFull(me, advice, limit_bytes, self.announced_bytes, self.free_bytes)
+        if is_full or self._was_full or limit_bytes != self._told_limit_bytes:
+            inputs.append(MemoryFull(me, self.advice if is_full else "", limit_bytes))
+        self._told_limit_bytes = limit_bytes
+        self._was_full = is_full
+        return inputs
 
     @property
     def _free_bytes(self) -> int:
+        """What the system would give this process.
+
+        `limits.memory_bytes` does not count, since a full replica must still serve pops. Neither do gaps between small
+        objects, which a long reply or a large table cannot use.
+        """
         return max(0, self._allowed_bytes - self._resident_bytes)
 
     def _read_limits(self, sizes: heap.Sizes) -> None:
@@ -255,6 +282,6 @@ class MemoryLimit:
 
 
 def _rounded(free_bytes: int) -> int:
-    """Round down to four bits, but not below a page: 0 would mean that the number is unknown."""
-    shift = max(free_bytes.bit_length() - 4, 12)
+    """Round down to `PRECISION_BITS`, but not below a page: 0 would mean that the number is unknown."""
+    shift = max(free_bytes.bit_length() - PRECISION_BITS, 12)
     return max(free_bytes >> shift, 1) << shift

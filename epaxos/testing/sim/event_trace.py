@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
+from epaxos.engine.batching.gauge import FreeMemory
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.epochs.health import PeerHealth
@@ -159,6 +160,7 @@ class EventTrace:
                 pass  # a scenario file cannot state the offset of a wall clock from a monotonic one, which is decades
             case (
                 MemoryFull()
+                | FreeMemory()
                 | WhyCutOff()
                 | AskCheckpoint()
                 | WithdrawCheckpoint()

@@ -155,7 +155,7 @@ class Run:
         copies = Copies(sessions, self.in_flight, is_idle=lambda session: rng.random() < 0.1)
         self.queue.adopt(replace(context, sift_retries=copies.sift, holds_retry=copies.holds))
         self.admission.headroom.share_bytes = 4 * LARGE_BYTES
-        self.admission.headroom.least_free_bytes = lambda wanted_bytes: 0
+        self.admission.headroom.gauge.on_own(0)
         self.credit = rng.choice([1, 3, 100])
         self.in_flight.grant(self.credit)
         self.machine = Machine(sessions)
@@ -253,6 +253,7 @@ class Run:
             self._expire()
             for proposed in self.admission.close(self.now_us, self.time_ms):
                 self._check_batch(proposed)
+        self.admission.headroom.on_measured()
         waiting = [*self.queue.slices, *self.queue.parked]
         assert self.queue.commands == sum(slice_.count for slice_ in waiting)
         assert self.queue.bytes == sum(len(slice_.packed) for slice_ in waiting)

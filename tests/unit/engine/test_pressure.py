@@ -63,7 +63,7 @@ def test_space_refuses_last_what_frees_space(size_bytes, limit_bytes, tight_byte
 def test_a_small_snapshot_may_take_half_of_whatever_is_left(free_bytes, set_aside_bytes):
     space = Space(GB)
     space.on_free_space(FreeSpace(free_bytes, 9 * GB, 9 * GB, set_aside_bytes=set_aside_bytes))
-    assert space.take_checkpoint(0) and [*map(space.snapshot_room_bytes, (0, MB))] == [MB, 0]
+    assert space.short_since(0) == 0 and [*map(space.snapshot_room_bytes, (0, MB))] == [MB, 0]
 
 
 def test_an_unfinished_snapshot_takes_no_room_from_deletes():
@@ -76,20 +76,16 @@ def test_an_unfinished_snapshot_takes_no_room_from_deletes():
 def test_a_state_that_has_shrunk_waits_for_no_long_pause():
     space = Space(GB)
     space.on_free_space(FreeSpace(GB - 1, 9 * GB, 9 * GB))
-    asked = [second for second in range(230) if space.take_checkpoint(second * 10**6, 10 if second < 200 else 4)]
-    assert asked == [0, 10, 30, 70, 150, 200, 210]
+    assert [space.short_since(now_us, keys) for now_us, keys in enumerate((4, 10, 5, 4, 2, 1))] == [0, 0, 0, 3, 3, 5]
 
 
-def test_a_disk_that_stays_full_asks_for_checkpoints_ever_less_often():
+def test_a_shortage_of_disk_space_lasts_until_the_disk_is_no_longer_tight():
     space = Space(GB)
-
-    def asked_at(seconds):
-        space.on_free_space(FreeSpace(GB - 1, 9 * GB, 9 * GB))
-        return [second for second in seconds if space.take_checkpoint(second * 10**6)]
-
-    assert asked_at(range(2000)) == [0, 10, 30, 70, 150, 310, 630, 1230, 1830]
-    space.on_free_space(FreeSpace(2 * GB, 9 * GB, 9 * GB))
-    assert asked_at(range(2000, 2020)) == [2000, 2010], "a disk that fills again waits for no old pause"
+    found = []
+    for now_us, free_bytes in enumerate((GB - 1, GB, GB - 1, 2 * GB, GB - 1)):
+        space.on_free_space(FreeSpace(free_bytes, 9 * GB, 9 * GB))
+        found.append(space.short_since(now_us))
+    assert found == [0, None, 0, None, 4]
 
 
 def test_a_refusal_for_lack_of_disk_space_says_what_to_do() -> None:

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from epaxos.command import HEADER, KEY_TIMES_SINCE, Batch, Entry, whole, writing
+from epaxos.command import HEADER, KEY_TIMES_SINCE, SET_BACK, Batch, Entry, whole, writing
 from epaxos.errors import ProtocolError, StorageError
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.operations import pack_args
@@ -223,7 +223,7 @@ def test_the_format_of_the_time_record_and_of_the_flag():
 
 
 def test_only_version_11_has_the_flag_and_copies_keep_it():
-    assert batch(T, "get k").set_back().with_commands(packed("get other")).is_set_back
+    assert batch(T, "get k").set_back().with_commands(packed("get other")).data[1] == SET_BACK
     with pytest.raises(ProtocolError, match="flags 1"):
         batch(T, "get k", version=KEY_TIMES_SINCE - 1).set_back()
     with pytest.raises(ProtocolError, match="flags 3"):

@@ -1,0 +1,223 @@
+"""A mutant for each rule of memory and of the disk's reserve, with the test that kills it and that test's arguments.
+
+The simulator has no memory to run out of, so these rules have direct tests. `test_memory.py` runs them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from epaxos.command import ALLOWANCE_SINCE
+from epaxos.kv.machine import PyKv
+from epaxos.machines.interface import Risk
+from tests.integration.operation import test_memory_limit as shell
+from tests.kit.mutants import Mutant
+from tests.unit.engine import test_memory as engine, test_pressure as disk
+from tests.unit.kv import test_allowance as kv
+
+_MIB: Final = 1 << 20
+_BATCHING: Final = "engine.batching."
+_ROWS: Final = {
+    # -- the free memory
+    "peers-do-not-count": (
+        (_BATCHING + "gauge", "min(least_bytes, max(0, peer_bytes - lost_bytes))", "least_bytes"),
+        engine.test_admission_judges_by_the_poorest_voter,
+    ),
+    "peers-lose-nothing": (
+        (_BATCHING + "gauge", "peer_bytes - lost_bytes", "peer_bytes"),
+        engine.test_a_peer_is_taken_to_lose_what_this_replica_has_just_lost,
+    ),
+    "peers-lose-for-ever": (
+        (_BATCHING + "gauge", "self._peers |= self._silent", "pass"),
+        engine.test_a_peer_is_taken_to_lose_what_this_replica_has_just_lost,
+    ),
+    "growth-asks-for-nothing": (
+        (_BATCHING + "gauge", "self.ask(self._taken_bytes)", "pass"),
+        engine.test_only_much_growth_asks_for_a_measurement,
+        *(20 * _MIB, True),
+    ),
+    "answered-is-measured": (
+        (_BATCHING + "in_flight", "self.gauge.take(slice_.growth)", "pass"),
+        engine.test_answered_elements_count_until_the_next_measurement,
+    ),
+    "growth-is-not-told": (
+        ("kv.machine", "self._on_growth(self.store.budget.grown)", "pass"),
+        engine.test_what_a_peer_has_stored_lowers_the_allowance_until_the_next_measurement,
+    ),
+    "limits-are-read-once": (
+        ("shell.health.memory_limit", "if now_s >= self._limits_s:", "if not self._limits_s:"),
+        shell.test_a_lowered_limit_of_the_container_is_noticed_far_below_the_old_one,
+    ),
+    # -- large commands
+    "elements-are-free": (
+        ("kv.growth", "word_bytes * len(unpack_args(entry.payload) or ())", "0"),
+        kv.test_growth_counts_new_elements,
+        *(PyKv, "zadd k"),
+    ),
+    "no-room-for-other-voters": (
+        (_BATCHING + "headroom", "self._unseen_bytes(slice_, added_bytes)", "0"),
+        engine.test_admission_judges_by_the_poorest_voter,
+    ),
+    "refused-by-an-old-number": (
+        (_BATCHING + "headroom", "slice_.order > self._measured_order", "False"),
+        engine.test_a_command_is_refused_only_by_a_measurement_that_follows_it,
+    ),
+    "local-reads-each-fit": (
+        (_BATCHING + "headroom", "self.gauge.take(added_bytes)", "pass"),
+        engine.test_the_local_reads_of_one_turn_fit_together,
+    ),
+    # -- scripts
+    "no-allowance": (
+        (_BATCHING + "headroom", "if batch.version >= ALLOWANCE_SINCE else", "if False else"),
+        engine.test_a_batch_of_scripts_carries_the_room_of_the_poorest_voter,
+        *(100 * _MIB, ALLOWANCE_SINCE, 64 * _MIB),
+    ),
+    "an-endless-pool": (
+        (_BATCHING + "headroom", " - sum(self._reserved.values())", ""),
+        engine.test_the_allowances_in_flight_fit_together,
+    ),
+    "no-wait-for-the-pool": (
+        (_BATCHING + "headroom", "self._left_bytes() < LEAST_ALLOWANCE.keep_bytes", "False"),
+        engine.test_the_allowances_in_flight_fit_together,
+    ),
+    "many-trials": (
+        (_BATCHING + "headroom", "return bool(self._trial)", "return False"),
+        engine.test_unproven_scripts_wait_for_the_trial_in_flight,
+    ),
+    "many-batches-with-loops": (
+        (_BATCHING + "headroom", "len(self._looping) >= LOOPING_BATCHES", "False"),
+        engine.test_a_proven_script_that_turns_endless_runs_in_few_batches_and_fails_no_honest_call,
+    ),
+    "a-burst-of-loops": (
+        (_BATCHING + "headroom", "self._now_us < due_us", "False"),
+        engine.test_batches_of_scripts_with_loops_are_spread_over_a_round_trip,
+    ),
+    "loops-are-not-seen": (
+        ("kv.scripting.scripts", "can_loop=script.can_loop", "can_loop=False"),
+        kv.test_a_script_that_may_not_end_is_known_by_its_source,
+        *(PyKv, "while false do end", Risk.LOOPING),
+    ),
+    "one-small-call-proves": (
+        ("kv.keyspace.trials", "max(worst, call) if is_recent else call", "call"),
+        kv.test_a_script_is_proven_by_its_recent_calls,
+        PyKv,
+    ),
+    "each-script-keeps-all": (
+        ("kv.scripting.scripts", "sums.kept_bytes += kept_bytes", "pass"),
+        kv.test_scripts_of_a_batch_share_what_they_may_keep,
+        *(PyKv, False),
+    ),
+    "unbounded-tables": (
+        ("kv.lua.run", "min(self.objects, object_bytes // ENTRY_BYTES)", "self.objects"),
+        kv.test_script_is_undone_within_its_allowance,
+        *(PyKv, "local t = {} for i = 1, 1e5 do t[i] = {} end"),
+    ),
+    "unbounded-copies-of-strings": (
+        ("kv.scripting.journal", "self._copied_bytes += size_bytes", "pass"),
+        kv.test_script_is_undone_within_its_allowance,
+        *(PyKv, "for i = 2, #KEYS do redis.call('APPEND', KEYS[i], 'x') end"),
+    ),
+    "short-words-are-free": (
+        ("kv.scripting.calls", "WORD_BYTES * words if budget.allowance else 0", "0"),
+        kv.test_script_is_undone_within_its_allowance,
+        *(PyKv, "for i = 1, 5000 do redis.call('RPUSH', KEYS[1], i) end"),
+    ),
+    "waste-adds-up": (
+        ("kv.scripting.scripts", "run.steps //= _SHORT_SHARE", "pass"),
+        kv.test_scripts_after_an_endless_one_get_few_steps_from_version_12_on,
+        PyKv,
+    ),
+    "reads-take-from-writes": (
+        ("kv.keyspace.budget", "setdefault(_only_reads(self._command),", "setdefault(False,"),
+        kv.test_an_endless_read_takes_no_steps_from_writes,
+        PyKv,
+    ),
+    "waste-stays-in-the-log": (
+        (_BATCHING + "pressure", "needs_us.append(self._first_waste_us)", "pass"),
+        engine.test_an_endless_script_asks_for_a_checkpoint_so_that_no_restart_runs_it,
+    ),
+    # -- snapshots
+    "changed-pages-are-lost": (
+        ("kv.keyspace.store", "moment.keep(value, offset, end)", "pass"),
+        kv.test_a_snapshot_keeps_only_the_changed_pages_of_a_bitmap,
+        PyKv,
+    ),
+    "passed-values-are-copied": (
+        ("kv.saved", "value.moment = moment.number", "pass"),
+        kv.test_a_value_that_a_snapshot_has_passed_needs_no_copy,
+        PyKv,
+    ),
+    "no-snapshot-gives-way": (
+        (_BATCHING + "pressure", "needed_bytes > self._gauge.own_bytes", "False"),
+        engine.test_a_snapshot_that_has_given_way_is_awaited_and_taken_again,
+    ),
+    "copies-each-fit": (
+        (_BATCHING + "pressure", "self._gauge.take(size_bytes)", "pass"),
+        engine.test_the_copies_of_one_turn_fit_together,
+    ),
+    "no-second-snapshot": (
+        (_BATCHING + "pressure", "needs_us.append(self._gave_way_us)", "pass"),
+        engine.test_a_snapshot_that_has_given_way_is_awaited_and_taken_again,
+    ),
+    "a-pop-ends-each-snapshot": (
+        (_BATCHING + "pressure", "32 if are_writes_over else 4", "4"),
+        engine.test_a_pop_does_not_end_the_snapshot_that_a_replica_awaits,
+    ),
+    "writes-end-each-snapshot": (
+        ("shell.health.memory_limit", "engine is not None and engine.awaits_snapshot", "False"),
+        shell.test_a_replica_that_awaits_a_snapshot_counts_as_full,
+    ),
+    # -- the protocol's keys
+    "keys-ask-for-no-checkpoint": (
+        (_BATCHING + "pressure", "self._outgrown_us = self._now_us()", "pass"),
+        engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
+    ),
+    "keys-are-not-swept": (
+        (_BATCHING + "pressure", "protocol.forget_keys(SWEPT_KEYS)", "keys"),
+        engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
+    ),
+    "reads-add-keys-for-ever": (
+        (_BATCHING + "pressure", "return not self._has_too_many_keys\n", "return True\n"),
+        engine.test_names_are_refused_while_no_snapshot_frees_them,
+    ),
+    "deletes-add-keys-for-ever": (
+        (_BATCHING + "pressure", "self._keys_bytes <= self._gauge.reported_bytes", "True"),
+        engine.test_names_are_refused_while_no_snapshot_frees_them,
+    ),
+    # -- the pause, and the marks of the disk
+    "the-pause-never-grows": (
+        ("engine.snapshot.schedule", "lasted_us + PAUSE_US_MIN", "PAUSE_US_MIN"),
+        engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
+    ),
+    "an-old-pause-counts": (
+        ("engine.snapshot.schedule", "lasted_us < 0 or ", ""),
+        engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
+    ),
+    "a-shrunken-state-waits": (
+        ("engine.space", " or 2 * keys < self._keys", ""),
+        disk.test_a_state_that_has_shrunk_waits_for_no_long_pause,
+    ),
+    "scripts-pass-for-a-flush": (
+        (_BATCHING + "pressure", " and ops[0] in self._harmless", ""),
+        engine.test_only_a_bare_flush_passes_the_mark_of_deletes,
+    ),
+    "one-mark-for-all": (
+        ("engine.space", "_EIGHTHS[demand]", "min(_EIGHTHS[demand], 4)"),
+        engine.test_a_full_disk_refuses_each_logged_command_at_its_mark,
+        *(4, ["get a", "flushall", "del a", "scan 0"]),
+    ),
+    "a-snapshot-takes-the-room-of-deletes": (
+        ("engine.space", " + self.unfinished_bytes", ""),
+        disk.test_an_unfinished_snapshot_takes_no_room_from_deletes,
+    ),
+    "no-snapshot-below-the-last-mark": (
+        ("engine.space", "self.measured.set_aside_bytes) // 2", "self.measured.set_aside_bytes) * 0"),
+        engine.test_a_disk_that_its_peers_have_filled_takes_the_snapshot_of_an_emptied_state,
+    ),
+}
+
+MEMORY: Final = tuple(
+    (Mutant(name=name, story=name.replace("-", " "), edits=((f"epaxos.{module}", old, new),)), test, arguments)
+    for name, ((module, old, new), test, *arguments) in _ROWS.items()
+)
+"""(mutant, test, the arguments of the test besides `monkeypatch`)."""
