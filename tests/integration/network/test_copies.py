@@ -12,9 +12,10 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.config.security import Secret
+from epaxos.net.frames import Copy
 from epaxos.peers import links
 from epaxos.peers.connections import PING_EVERY_US
-from epaxos.peers.copies import BUDGET_BYTES
+from epaxos.peers.copies import BUDGET_BYTES, Merger
 from epaxos.runtime import system
 from epaxos.testing.virtual import network
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
@@ -119,8 +120,16 @@ async def test_copies_that_fill_a_thin_link_stop(
 
 @pytest.mark.parametrize("broken", [("CA", "VA"), ("VA", "CA")])
 async def test_copies_go_on_after_either_connection_has_broken(
-    autojump_clock: MockClock, cluster: Cluster, broken: tuple[str, str]
+    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, broken: tuple[str, str]
 ) -> None:
+    helped, new_in_copy = set(), Merger.new_in_copy
+
+    def watched(merger: Merger, copy: Copy) -> bytes:
+        if data := new_in_copy(merger, copy):
+            helped.add(merger)
+        return data
+
+    monkeypatch.setattr(Merger, "new_in_copy", watched)
     await start(cluster, 0.05)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: write(cluster, per_s=20, seconds=10))
@@ -129,6 +138,7 @@ async def test_copies_go_on_after_either_connection_has_broken(
         await trio.sleep(1)
         copied_bytes = link(cluster, "copied_bytes")
     assert link(cluster, "copied_bytes") > copied_bytes > 0
+    assert len(helped) == 3, "copies fit both first streams, and the new one"
     events = [*cluster.events(broken[0], "peer_down"), *cluster.events(broken[1], "peer_down")]
     reasons = [each["text"] for each in (*events, *cluster.events(broken[1], "peer_error"))]
     assert len(reasons) == 2 and all("broken" in each for each in reasons), reasons
