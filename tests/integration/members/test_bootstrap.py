@@ -187,6 +187,17 @@ async def test_positions_from_before_the_bootstrap_stay_valid(autojump_clock, id
         assert [entry.payload async for entry in replica.log(position, follow=False)] == [b"x"]
 
 
+@pytest.mark.parametrize("key", [None, b"k"])
+async def test_position_that_has_waited_for_the_bootstrap_is_valid(autojump_clock, idle, key):
+    await idle.start("CA")
+    replica = idle.replicas["CA"]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(idle.start, "VA", "IR")
+        position = await replica.position(key=key)
+    await replica.propose(b"first", writes=[b"k"], retry_s=60)
+    assert [entry.payload async for entry in replica.log(position, key=key, follow=False)] == [b"first"]
+
+
 async def test_older_cluster_keeps_its_name_as_id_and_takes_its_late_site(autojump_clock, idle):
     await start_early(idle, "CA", "VA")
     await put(idle, "CA")
