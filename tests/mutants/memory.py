@@ -172,6 +172,10 @@ _ROWS: Final = {
         (_BATCHING + "pressure", "self._outgrown_us = self._now_us()", "pass"),
         engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
     ),
+    "a-refusal-waits-for-the-pause": (
+        (_BATCHING + "pressure", " or has_too_many_keys > self._has_too_many_keys", ""),
+        engine.test_a_refusal_of_names_waits_for_no_earlier_pause,
+    ),
     "keys-are-not-swept": (
         (_BATCHING + "pressure", "protocol.forget_keys(SWEPT_KEYS)", "keys"),
         engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
