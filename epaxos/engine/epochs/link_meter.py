@@ -33,6 +33,11 @@ KEPT_PINGS: Final = 64
 With fewer pings, a queue in deep buffers would soon pass for distance. With all pings, a route that has become longer
 and has jitter would pass for a backlog for ever.
 """
+FILLED_PINGS: Final = 3_000
+"""A link that was full soon after its copies began gets none for this many pings, which is half an hour.
+
+A router that drops all above a rate gives no warning, and TCP then stays slow for seconds. So each trial is costly.
+"""
 
 
 class LinkMeter:
@@ -63,8 +68,10 @@ class LinkMeter:
         """True if the last ping has lowered `best_us`."""
         self._lost = deque([0], maxlen=KEPT_PINGS)
         """`Pong.lost` at the last pings of the present connection."""
-        self._pings_with_room = KEPT_PINGS
-        """The number of pings since the link was last full."""
+        self._full_pings = 0
+        """The number of further pings for which the link counts as full."""
+        self._lossy_pings = 0
+        """The number of pings in a row at which the link was lossy."""
         self.is_lossy = False
 
     def on_pong(self, pong: Pong) -> None:
@@ -84,6 +91,7 @@ class LinkMeter:
         self._unqueued_us.clear()
         self.best_us = NEVER
         self._lost = deque([0], maxlen=KEPT_PINGS)
+        self._lossy_pings = 0
         self.is_lossy = False
 
     def reading(self, peer: ReplicaId) -> Rtt:
@@ -134,15 +142,18 @@ class LinkMeter:
         """Decide whether the link is lossy, by the last `KEPT_PINGS` pings.
 
         A full link loses segments too, and copies would take a part of it. It shows in a queue, or, if a router drops
-        at once, in bytes that TCP holds back. The copies themselves may fill a link, and it drains when they stop. So
-        it counts as full for long. Between near replicas copies would only cost CPU time: a repair is quick there.
+        at once, in bytes that TCP holds back. Between near replicas copies would only cost CPU time, since a repair is
+        quick there.
         """
         self._lost.append(pong.lost)
         is_held_back = pong.queue_bytes + pong.unsent_bytes > self._limits.idle_bytes
-        is_full = is_held_back or self._has_met_queue(pong.segment_rtt_us, self.distance_us)
-        self._pings_with_room = 0 if is_full else self._pings_with_room + 1
-        has_room = self._pings_with_room >= KEPT_PINGS
-        self.is_lossy = pong.lost > self._lost[0] and has_room and self.distance_us >= DEFAULT_LIMITS.near_us
+        self._full_pings = max(0, self._full_pings - 1)
+        if is_held_back or self._has_met_queue(pong.segment_rtt_us, self.distance_us):
+            is_by_copies = 0 < self._lossy_pings <= 2 * RECENT_PINGS
+            self._full_pings = max(self._full_pings, FILLED_PINGS if is_by_copies else KEPT_PINGS)
+        is_far = self.distance_us >= DEFAULT_LIMITS.near_us
+        self.is_lossy = pong.lost > self._lost[0] and is_far and not self._full_pings
+        self._lossy_pings = self._lossy_pings + 1 if self.is_lossy else 0
 
     def _backlog_us(self, pong: Pong) -> int:
         """Return how long a ping has waited behind this replica's own bytes.

@@ -31,6 +31,7 @@ from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.net.endpoint import Endpoint
 from epaxos.observe.health import Health
 from epaxos.observe.log import Log
+from epaxos.peers.connections import Outbound
 from epaxos.security import handshake
 from epaxos.security.authority import Authority
 from epaxos.security.certificates import _client_context, certificates_of
@@ -348,6 +349,16 @@ async def test_a_large_frame_gets_large_reads_as_without_tls() -> None:
     stream = TlsStream(Mock())
     stream.cipher = Mock(has_ended=False)
     assert await stream.carry(carry, Mock(read_bytes=900_000), b"") == "900000"
+
+
+async def test_a_batch_for_a_peer_is_encrypted_in_one_piece() -> None:
+    async def carry(under: object, endpoint: Endpoint) -> str:
+        return str(len(endpoint.outgoing()))
+
+    stream = TlsStream(Mock())
+    stream.cipher = Mock(has_ended=False, encrypt=bytes, decrypt=bytes)
+    link = Mock(encrypted_bytes=Outbound.encrypted_bytes, outgoing=lambda: bytes(200_000))
+    assert await stream.carry(carry, link, b"") == "200000"
 
 
 async def test_long_values_are_counted_as_plain_text(autojump_clock: MockClock, cluster: Cluster, port: Port) -> None:

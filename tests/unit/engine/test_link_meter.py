@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.epochs.link_meter import KEPT_PINGS, RECENT_PINGS, LinkMeter
+from epaxos.engine.epochs.link_meter import FILLED_PINGS, KEPT_PINGS, RECENT_PINGS, LinkMeter
 from epaxos.engine.submission import Pong
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import PeerDown
@@ -75,9 +75,11 @@ def test_a_ping_that_waits_for_a_repair_does_not_end_the_copies():
 
 
 @pytest.mark.parametrize("sign", [{"segment_rtt_us": 200_000}, {"unsent_bytes": 20_000}, {"queue_bytes": 20_000}])
-def test_a_link_that_was_full_is_not_lossy_for_long(sign):
-    later = [{"lost": lost} for lost in range(3, 3 + KEPT_PINGS)]
-    assert verdicts({"lost": 1}, {"lost": 2, **sign}, *later) == [True, *[False] * KEPT_PINGS, True]
+@pytest.mark.parametrize(("copying", "paused"), [(0, KEPT_PINGS), (3, FILLED_PINGS), (30, KEPT_PINGS)])
+def test_a_full_link_is_not_lossy_for_long_and_for_longer_if_its_copies_had_just_begun(sign, copying, paused):
+    pongs = [{"lost": lost} for lost in range(1, copying + paused + 2)]
+    pongs[copying] |= sign
+    assert verdicts(*pongs) == [*[True] * copying, *[False] * paused, True]
 
 
 def test_a_new_connection_counts_its_own_losses():
