@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from epaxos.testing.sim.loads.deploy import Deploy
+from epaxos.testing.sim.loads.disputes import disputes
 from epaxos.testing.sim.loads.expiry import lifetimes
 from epaxos.testing.sim.loads.locks import locks
 from epaxos.testing.sim.loads.own_machine import versions
@@ -25,6 +26,7 @@ LOADS: Final[dict[str, Callable[[], Play]]] = {
     "log": plain_log,
     "versions": versions,
     "leased-versions": lambda: KV._replace(name="leased-versions", leases=True, hooks=Deploy),
+    "disputes": disputes,
 }
 """Name -> machine, commands and invariants of one run."""
 _USUAL: Final = (*6 * ("keys",), "leases", "transactions", "lifetimes", "locks", "keys", "timed", "lifetimes")
