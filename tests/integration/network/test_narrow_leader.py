@@ -64,6 +64,7 @@ async def test_returning_voter_disturbs_no_leader_whose_majority_would_gain_noth
     async with regions("raft", sites) as (cluster, names):
         leader, healthy, *_, returning = names
         await miss(cluster, returning, leader)
+        narrow(cluster, [(leader, healthy)], 8 * MBIT)  # even over a wide link, padding takes some time
         narrow(cluster, pairs(names))
         term = detail(cluster, leader)["term"]
         await cluster.start(returning)
