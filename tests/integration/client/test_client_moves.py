@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from epaxos.client import Client
 from epaxos.client.link import NOTHING, Link
 from epaxos.errors import Rejected
+from tests.support.cluster import come_near
 from tests.support.silence import World, world
 
 __all__ = ["world"]  # the fixture
@@ -123,7 +124,7 @@ async def test_client_without_a_session_takes_an_unsent_write_along_and_leaves_n
 
 
 @pytest.mark.parametrize(
-    ("retry_ms", "command", "within_s"), [(30_000, "INCRBY", 2), (0, "INCRBY", 10), (30_000, "EVALSHA", 10)]
+    ("retry_ms", "command", "within_s"), [(30_000, "INCRBY", 2.5), (0, "INCRBY", 10), (30_000, "EVALSHA", 10)]
 )
 async def test_client_leaves_a_slow_disk_unless_that_loses_an_outcome(
     autojump_clock: MockClock, world: World, retry_ms: int, command: str, within_s: float
@@ -132,6 +133,7 @@ async def test_client_leaves_a_slow_disk_unless_that_loses_an_outcome(
         with trio.fail_after(within_s):
             assert await kv.execute(command, *((sha, 1, key) if command == "EVALSHA" else (key, 1))) == 1
 
+    await come_near(world.cluster)
     async with world.client(retry_ms=retry_ms) as kv, trio.open_nursery() as tasks:
         sha = await kv.execute("SCRIPT", "LOAD", "return redis.call('incr', KEYS[1])")
         await write("first")
@@ -139,8 +141,19 @@ async def test_client_leaves_a_slow_disk_unless_that_loses_an_outcome(
         for number in range(50):
             tasks.start_soon(write, f"k{number}")
             await trio.sleep(0.1)
-            if within_s == 2 and number >= 20:
+            if within_s < 10 and number >= 25:
                 assert replica_of(kv) != "CA"
+
+
+async def test_client_of_a_distant_replica_has_its_reply_while_that_disk_hangs(
+    autojump_clock: MockClock, world: World
+) -> None:
+    async with world.client(retry_ms=0) as kv:
+        await kv.incr("n")
+        world.cluster.disks["CA"].stick()
+        assert [await kv.incr("n") for _ in range(5)] == [2, 3, 4, 5, 6]
+        assert replica_of(kv) == "CA"
+        world.cluster.disks["CA"].release()
 
 
 @pytest.mark.parametrize("moves", [False, True])

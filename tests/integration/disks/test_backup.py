@@ -63,8 +63,9 @@ async def test_compaction_waits_for_a_slow_backup(autojump_clock, cluster_text, 
         ca, numbers = cluster.replicas["CA"], itertools.count()
 
         async def compact():
-            before = cluster.replicas["VA"].status()["checkpoints"]["compacted"]
-            while cluster.replicas["VA"].status()["checkpoints"]["compacted"] < before + 2:
+            """Write for so many checkpoints that compaction overtakes a backup that pins nothing."""
+            before = ca.status()["checkpoints"]["executed"]
+            while ca.status()["checkpoints"]["executed"] < before + 6:
                 await ca.propose(b"%d" % next(numbers), writes=[b"%1000d" % key for key in range(20)])
 
         async def ask(*arguments):

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.support.cluster import History, Outcomes, caught_up, linked, quiet, tasks
+from tests.support.cluster import History, Outcomes, caught_up, come_near, linked, quiet, tasks
 from tests.support.members import start_early
 
 pytestmark = pytest.mark.trio
@@ -211,6 +211,7 @@ async def test_replicas_with_full_disks_serve_reads_and_reject_writes_until_ther
 async def test_a_replica_with_no_free_disk_space_stalls_and_loses_nothing(
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
+    await come_near(cluster)
     outcomes = Outcomes()
     for free_bytes in range(0, 5_000, 1_000):
         async with trio.open_nursery() as nursery:

@@ -13,7 +13,7 @@ from epaxos.client import Client
 from epaxos.observe.health import Health
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
-from tests.support.cluster import Cluster, History, linked, running, until
+from tests.support.cluster import Cluster, History, come_near, linked, running, until
 from tests.support.members import put
 from tests.support.silence import World, world
 
@@ -116,6 +116,7 @@ async def test_a_client_leaves_a_lagging_disk_and_returns_once_it_is_fast(
     def own_batches() -> int:
         return int(world.cluster.replicas["CA"].status()["detail"]["fast"])
 
+    await come_near(world.cluster)
     async with world.client("CA") as kv:
         await kv.set("k", "v")
         set_syncs(world.cluster, ["CA"], SLOW_US)

@@ -9,6 +9,8 @@ from typing import Final
 
 from tests.kit.mutants.base import Mutant
 
+_COORDINATOR: Final = "epaxos.protocols.epaxos.coordinator"
+
 
 def _mutant(name: str, story: str, module: str, right: str, wrong: str, profile: str = "amnesia") -> Mutant:
     edit = f"epaxos.protocols.epaxos.{module}", right, wrong
@@ -61,12 +63,19 @@ SYNCS: Final[tuple[Mutant, ...]] = (
         "if True:",
         "stall",
     ),
-    _mutant(
-        "fast-without-the-own-record",
-        "equal answers of the peers decide on the fast path, and the coordinator's disk has nothing (E6)",
-        "coordinator",
-        "        if state.me not in leading.acks:\n",
-        "        if state.me not in leading.acks and acks < quorums.fast:\n",
-        "stall",
+    Mutant(
+        name="fast-without-the-own-record",
+        story="equal answers of the peers reveal a fast decision, and the coordinator's disk has nothing (E6)",
+        edits=(
+            (
+                _COORDINATOR,
+                "if state.me not in leading.acks:",
+                "if state.me not in leading.acks and acks < quorums.fast:",
+            ),
+            (_COORDINATOR, "withheld = not have_", "withheld = self.state.me in leading.acks and not have_"),
+        ),
+        where="walks",
+        profile="stall",
+        n=3,
     ),
 )
