@@ -23,7 +23,6 @@ import trio
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster
 from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.harness.wan import open_wan
-from tests.compat.releases import release
 from tests.conftest import WITHIN_S
 from tests.packages.process import ENVIRONMENTS
 from tests.support.processes import GRYFF5, NAMES, NODE, needs_node
@@ -106,23 +105,20 @@ class Sentinels(SentinelCluster):
     """`edit` changes the file of the replicas."""
 
     edit: Callable[[str], str] = str
-    old = ""
-    """The name of the replica that runs 0.4.0."""
+    plain = ""
+    """The name of the replica whose file lacks `sentinel = true`."""
 
     async def _config_text(self, site: str | None = None) -> str:
         return self.edit(await super()._config_text(site))
 
     async def launch(self, name: str, *options: str) -> None:
         spec = self.spec
-        if name == self.old:
-            folder = release("0.4.0").unpack(spec.directory / "old")
+        if name == self.plain:
+            (folder := spec.directory / "plain").mkdir()
             (folder / "cluster.toml").write_text(await LocalCluster._config_text(self))
-            program = ("env", f"PYTHONPATH={folder}", sys.executable, "-P", "-m", "epaxos")
-            self.spec = replace(spec, directory=folder, program=program)
+            self.spec = replace(spec, directory=folder)
         await super().launch(name, *options)
         self.spec = spec
-        if name == self.old:  # a majority that met without it would found the cluster at the newest version
-            await self.serves(spec.names[0], name)
 
     async def serves(self, *names: str) -> None:
         """Wait until these replicas, or all, are ready."""
@@ -223,16 +219,16 @@ class Clients:
 
 @asynccontextmanager
 async def clients_of(
-    spec: ClusterSpec, site: str = "CA", *, edit: Callable[[str], str] = str, old: str = ""
+    spec: ClusterSpec, site: str = "CA", *, edit: Callable[[str], str] = str, plain: str = ""
 ) -> AsyncIterator[tuple[Sentinels, Clients]]:
     """Run a cluster, all clients of one site, and a worker of celery."""
     cluster = Sentinels(spec)
-    cluster.edit, cluster.old, clients = edit, old, Clients(cluster)
+    cluster.edit, cluster.plain, clients = edit, plain, Clients(cluster)
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         stack.push_async_callback(cluster.stop)
         await cluster.start()
         await cluster.serves()
-        listed = [name for name in spec.names if name != old]
+        listed = [name for name in spec.names if name != plain]
         for client, loop in LOOPS.items():
             text = configuration(client, cluster, site, listed)
             if client in ("ioredis", "node-redis"):
@@ -325,9 +321,8 @@ async def test_clients_follow_a_replaced_member_to_its_new_address(tmp_path: Pat
         await clients.write_at("CA", "its replacement", BACK_S)
 
 
-@pytest.mark.skipif(not release("0.4.0").in_history, reason="the history here does not reach back")
-async def test_a_voter_of_0_4_0_is_passed_over_since_it_would_keep_the_clients(tmp_path: Path) -> None:
-    async with clients_of(emulated(tmp_path), old="VA") as (cluster, clients):
+async def test_a_voter_without_sentinel_is_passed_over_since_it_would_keep_the_clients(tmp_path: Path) -> None:
+    async with clients_of(emulated(tmp_path), plain="VA") as (cluster, clients):
         await kill_and_return(cluster, clients, "IR")
 
 
