@@ -75,6 +75,8 @@ class NarrowLeader:
         self._attempt = Attempt(None)
         self._padded_us: dict[ReplicaId, int] = {}
         """For each other follower, the monotonic time of its last padding."""
+        self._asked_us = -NEVER
+        """The monotonic time at which this replica last took step 2."""
 
     def leader_known(self) -> None:
         """Forget the measurements of another leader. They outlast a term, since a full link may break now and then."""
@@ -121,9 +123,15 @@ class NarrowLeader:
         return self._padded_us[candidate] >= since_us and (is_narrow or attempt.behind_us <= since_us)
 
     def on_narrow(self, peer: ReplicaId, message: Narrow) -> None:
-        """Take step 2. Followers that lag get no padding: their links are full already."""
+        """Take step 2. Followers that lag get no padding: their links are full already.
+
+        Two requests in a row get only one padding. Two prompt ones, 2 s apart, would look like one that takes 2 s.
+        """
         state = self.state
+        if state.now.mono_us < self._asked_us + RECENT_US:
+            return
         if state.is_leader:
+            self._asked_us = state.now.mono_us
             peers = tuple(each for each, progress in self.lead.progress.items() if progress.next > state.commit)
             pad(state, tuple(each for each in peers if each != peer), message.size_bytes)
 
@@ -176,4 +184,4 @@ class NarrowLeader:
 
     def digest(self) -> tuple[object, ...]:
         """Return the state for digests."""
-        return (vars(self._attempt), self._padded_us)
+        return (vars(self._attempt), self._padded_us, self._asked_us)

@@ -123,3 +123,17 @@ async def test_stop_of_the_leader_frees_a_voter_that_alone_has_a_narrow_link_to_
         assert not await succeeds(cluster.replicas[returning].propose(b"own", writes=[b"own"]))
         await cluster.stop(leader)
         assert await write(cluster.replicas[returning], b"own") < 10
+
+
+async def test_two_voters_that_return_2_s_apart_do_not_make_wide_links_look_narrow(autojump_clock):
+    async with regions("raft", 5) as (cluster, (leader, *healthy, first, second)):
+        await cluster.stop(first)
+        await miss(cluster, second, leader)
+        narrow(cluster, [(leader, name) for name in healthy], 2 * MBIT)
+        narrow(cluster, [(leader, first), (leader, second)])
+        term = detail(cluster, leader)["term"]
+        await cluster.start(first)
+        await trio.sleep(2)
+        await cluster.start(second)
+        await trio.sleep(31)
+        assert detail(cluster, leader)["term"] == term
