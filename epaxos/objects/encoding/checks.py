@@ -11,7 +11,6 @@ each value is checked while it is encoded, on the assumption that its items come
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -133,8 +132,8 @@ class CallCheck(Losses):
         self.forms = checking_forms(forms, self, lambda kind: self._dry_run if forms[kind].tag == RECORD else None)
 
     def lose(self, why: str) -> None:
-        """Only warn: the attribute may be a cache, and released programs pass such values."""
-        warnings.warn(f"in an argument of a replicated method, {why}", RuntimeWarning, stacklevel=1)
+        """Refuse the call, since its method would get another value than the caller has passed."""
+        self.refuse(why)
 
     def _dry_run(self, value: Any) -> None:
         with suppress(HasFinalizer):
