@@ -19,15 +19,23 @@ def _written(cell: Result, *figures: str) -> str:
     return " / ".join(whole_ms(cell["kinds"]["writes"][name]) for name in figures)
 
 
+def _with_range(cell: Result) -> str:
+    tails_us = cell["kinds"]["writes"]["seeds"]["p99"]
+    if doubts(cell) or None in tails_us:
+        return _written(cell, *FIGURES)
+    return f"{_written(cell, *FIGURES)} ({whole_ms(min(tails_us))}–{whole_ms(max(tails_us))})"
+
+
 def curve(result: Result) -> Pieces:
     """Yield a row for each rate. The charts have the confidence intervals."""
     rows = [
-        [f"{ours['offered_per_s']:,.0f}", _written(ours, *FIGURES), _written(raft, *FIGURES)]
+        [f"{ours['offered_per_s']:,.0f}", _with_range(ours), _with_range(raft)]
         for _, _, ours, raft in Findings(result).duels()
     ]
     yield Table(["commands/s", "EPaxos, p50 / p99", "Raft"], rows, 0)
     load = result["load"]
-    yield f"{Findings(result).cells[0]['keys']}, for {load['seeds']} × {load['seconds']:g} s."
+    runs = f"{load['seeds']} × {load['seconds']:g} s"
+    yield f"{Findings(result).cells[0]['keys']}, for {runs}. The range is that of the runs' p99."
 
 
 def _pairs(results: Mapping[str, Result]) -> Iterator[tuple[Result, Result]]:
