@@ -21,8 +21,9 @@ IMPORT: Final = re.compile(
 
 
 def test_no_module_imports_from_another_test_module() -> None:
-    """A test module may name itself, in the source of a child process."""
-    found = {(path.name, name) for path in TESTS.rglob("*.py") for name in IMPORT.findall(path.read_text())}
+    """A test module may name itself, in the source of a child process. A table of mutants names their killers."""
+    paths = [path for path in TESTS.rglob("*.py") if path != TESTS / "mutants" / "memory.py"]
+    found = {(path.name, name) for path in paths for name in IMPORT.findall(path.read_text())}
     assert {(user, name) for user, name in found if user != f"{name}.py"} == set()
 
 

@@ -220,7 +220,8 @@ async def test_a_replica_with_no_free_disk_space_stalls_and_loses_nothing(
                 await trio.sleep(0.001)
                 if number == 100:
                     leave(cluster, free_bytes, "CA")
-        assert outcomes.unknown and outcomes.rejected
+        await outcomes.propose(cluster.replicas["CA"], late := b"late %d" % free_bytes)
+        assert outcomes.unknown and late in outcomes.rejected
         await outcomes.propose(cluster.replicas["VA"], b"beside %d" % free_bytes)
         leave(cluster, None, "CA")
         await trio.sleep(2)

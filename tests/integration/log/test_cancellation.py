@@ -93,6 +93,7 @@ async def test_the_proposers_replica_stops_at_any_step(autojump_clock: MockClock
     async def heal() -> None:
         await cluster.ended("CA")
         await cluster.start("CA")
+        await trio.sleep(0.5)  # the steps are to be those of the proposals, not of the recovery of its reserved slots
 
     steps = await inject_everywhere(cluster, outcomes, lambda: cluster.ask_to_stop("CA", cancel=next(cancel)), heal)
     assert steps > 20

@@ -31,12 +31,14 @@ def us_since(began_s: float) -> int:
     return round((trio.current_time() - began_s) * 1e6)
 
 
-async def test_a_proposal_takes_one_round_trip_and_two_syncs(autojump_clock: MockClock, cluster: Cluster) -> None:
+async def test_a_proposal_takes_one_round_trip_and_one_sync(autojump_clock: MockClock, cluster: Cluster) -> None:
+    took_us = []
     for number in range(1, 6):
         began_s = trio.current_time()
         assert await cluster.replicas["CA"].propose(b"%d" % number, writes=[b"k"]) == b"%d" % number
-        assert us_since(began_s) == WITNESSED_US
+        took_us.append(us_since(began_s))
         await trio.sleep(1)  # the next record must not queue behind the sync of this decision
+    assert took_us == [WITNESSED_US, *[WITNESSED_US - SYNC_US] * 4], "only the first waits for its slot's reservation"
 
 
 async def test_the_nearest_majority_is_enough(autojump_clock: MockClock, cluster: Cluster) -> None:

@@ -41,13 +41,13 @@ async def test_a_load_goes_at_the_pace_of_the_links_alongside_other_clients(
         for wire in sites.cluster.network.wires():
             wire.bytes_per_s, wire.delay_us = 600_000, 30_000
         began_s, neighbour = trio.current_time(), sites.call("CA")
+        hops = 1 if protocol == "epaxos" else 2  # a follower's batch crosses two links, one after the other
         async with trio.open_nursery() as nursery:
             for number in range(loaders):
                 nursery.start_soon(load, sites.call("CA"), 240 // loaders, b"%d" % number)
             while nursery.child_tasks:
-                with trio.fail_after(4):
+                with trio.fail_after(3.5 + hops / 2):  # a full batch takes 1.75 s on each link
                     assert (await ask(neighbour, "INCR n")).startswith(b":")
-        hops = 1 if protocol == "epaxos" else 2  # a follower's batch crosses two links, one after the other
         assert trio.current_time() - began_s < 1.3 * hops * 240 * len(VALUE) / 600_000, "the links were idle"
         assert sites.gateways["CA"].pipelines.count == 0
 
