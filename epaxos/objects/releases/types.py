@@ -101,7 +101,7 @@ class _Outliner:
         return None
 
     def _name(self, value: Any) -> str:
-        if isinstance(value, type) and _is_of_program(value):
+        if isinstance(value, type) and is_of_program(value):
             self._met.update(each for each in self._codec.forms if value in each.__mro__)
             self._met.update([value] if hasattr(value, "__total__") else [])  # a model validates a TypedDict
         elif _is_alias(value):
@@ -113,8 +113,11 @@ def _is_alias(hint: object) -> bool:
     return type(hint).__name__ == "TypeAliasType"
 
 
-def _is_of_program(kind: type) -> bool:
-    """A class of `make_dataclass` claims a module of the standard library, which does not have it."""
+def is_of_program(kind: type) -> bool:
+    """False for a type of Python, epaxos or pydantic, which changes with their releases.
+
+    A class of `make_dataclass` claims a module of the standard library, which does not have it.
+    """
     is_there = getattr(sys.modules.get(kind.__module__), kind.__name__, None) is kind
     return not (is_there and kind.__module__.partition(".")[0] in _NOT_THE_PROGRAM)
 
