@@ -34,19 +34,23 @@ def encode(error: Exception, *, names_class: bool) -> bytes:
 def decode(data: bytes) -> Refused:
     """Return an instance of the first named class that this process has defined, or else of `Refused`.
 
-    No `__init__` runs, since its parameters need not be the `args` of the error.
+    No `__init__` runs, since its parameters need not be the `args` of the error. A class is passed over if its text
+    needs an attribute that could not be encoded: otherwise a caller that prints the refusal would raise.
     """
     if not data.startswith(_NAMED):
         return Refused(data.decode())
     text, classes, args, attributes = cbor2.loads(data[len(_NAMED) :])
     known = {_name(each): each for each in _subclasses(Refused)}
+    values = {name: cbor2.loads(value) for name, value in attributes.items()}
     error = Refused(text.decode())
+    vars(error).update(values)
     for at, name in enumerate(map(tuple, classes)):
-        with suppress(KeyError, TypeError, ValueError):
+        with suppress(Exception):  # `__str__` is code of the program
             # A base may make another text of the same arguments.
-            error = _made(known[name], cbor2.loads(args) if args and not at else error.args)
-            break
-    vars(error).update({name: cbor2.loads(value) for name, value in attributes.items()})
+            made = _made(known[name], cbor2.loads(args) if args and not at else error.args)
+            vars(made).update(values)
+            str(made)
+            return made
     return error
 
 

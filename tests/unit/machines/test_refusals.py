@@ -43,6 +43,15 @@ def test_a_class_that_the_caller_lacks_arrives_as_its_base():
     assert (type(error), str(error), error.version) == (Stale, "the order is at version 7", 7)
 
 
+def test_a_class_whose_text_needs_a_lost_attribute_arrives_as_its_base():
+    class Locked(Stale):
+        def __str__(self):
+            return f"an {type(self.lock).__name__} locks the order"
+
+    error = refusals.decode(refusals.encode(Locked(version=7), names_class=True))
+    assert (str(error), type(error), error.version) == ("an object locks the order", Stale, 7)
+
+
 def test_a_refusal_may_have_a_second_built_in_base():
     class Denied(epaxos.Refused, PermissionError):
         pass
