@@ -21,6 +21,7 @@ from typing import Final
 import trio
 
 from epaxos.net.encrypted import TlsStream
+from epaxos.net.forks import not_inherited
 from epaxos.runtime import threads
 from epaxos.runtime.long_calls import IN_A_READ, LOOK_S
 from epaxos.security import handshake
@@ -69,7 +70,7 @@ def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterato
             for each in listeners
         ]
         for port in ports:
-            port.setblocking(False)
+            not_inherited(port).setblocking(False)
         join = threads.run_kept(THREAD, watch)
         try:
             yield

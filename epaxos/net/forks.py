@@ -1,0 +1,40 @@
+"""Takes a replica's sockets from a forked child, such as a worker of `multiprocessing`.
+
+For as long as the child lived, a restart would find the ports in use, and the other end of a closed connection would
+see no end.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from contextlib import suppress
+from typing import Final, Protocol as Interface, TypeVar
+
+from epaxos.runtime import system
+
+
+class _Socket(Interface):
+    def fileno(self) -> int: ...
+
+
+_S = TypeVar("_S", bound=_Socket)
+_SOCKETS: Final[weakref.WeakSet[_Socket]] = weakref.WeakSet()
+
+
+def not_inherited(socket: _S) -> _S:
+    """Return a socket, which no forked child will keep."""
+    _SOCKETS.add(socket)
+    return socket
+
+
+def _forked() -> None:
+    """Point the descriptors to the null device. If they were closed, the child's own files could get their numbers."""
+    if descriptors := {each.fileno() for each in _SOCKETS} - {-1}:
+        with suppress(OSError), open(os.devnull, "rb", buffering=0) as null:
+            for descriptor in descriptors:
+                os.dup2(null.fileno(), descriptor, inheritable=False)
+    _SOCKETS.clear()
+
+
+system.after_fork(_forked)
