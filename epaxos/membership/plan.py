@@ -16,7 +16,7 @@ from epaxos.protocols.registry import installed
 from epaxos.quorums import MAX_REPLICAS, commit_options
 
 TIMEOUT_S: Final = 3600.0
-"""How long a change waits for its learners by default."""
+"""How long a change waits for its learners and their promotion by default."""
 UNDECIDED: Final = "Keep all replicas running: the change may still happen. `epaxos members --settle` decides it"
 """The advice that ends the error message when the outcome of a change is unknown."""
 

@@ -21,7 +21,7 @@ timeout_option = click.option(
     default=TIMEOUT_S,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for learners to catch up.",
+    help="How long to wait for learners to catch up, and for the commit.",
 )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import trio
@@ -347,6 +348,44 @@ async def test_m24_a_used_machine_gets_no_snapshot(autojump_clock: MockClock, cl
         await trio.sleep(15)
         assert cluster.machines["OR"].commands == [b"x"]
         assert isinstance(cluster.failures["OR"], epaxos.StateFetched)
+
+
+@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("fault", ["disks hang", "proposer is mute", "outlasts the timeout"])
+async def test_replace_member_awaits_a_slow_commit_until_its_timeout(
+    autojump_clock: MockClock, cluster_text: ClusterText, protocol: str, fault: str
+) -> None:
+    async def inject_for_a_while() -> None:
+        if fault == "proposer is mute":
+            for peer in "VA", "IR", "OR":
+                cluster.network.wire("CA", peer).stall()
+        else:
+            for name in "VA", "IR":
+                cluster.disks[name].stick()
+        await trio.sleep(4)
+        cluster.network.heal()
+        for disk in cluster.disks.values():
+            disk.release()
+
+    def progress(line: str) -> None:
+        if line.startswith("committing") and not any(each.startswith("committing") for each in lines):
+            nursery.start_soon(inject_for_a_while)
+        lines.append(line)
+
+    lines: list[str] = []
+    async with running(small(cluster_text(3), protocol, request_timeout_ms=1_000)) as cluster:
+        join(cluster, "OR")
+        await until(lambda: named(cluster, "CA", "learner") == "OR")
+        replace_ir = partial(cluster.replicas["CA"].replace_member, "IR", "OR", progress=progress)
+        async with trio.open_nursery() as nursery:
+            if fault == "outlasts the timeout":
+                with pytest.raises(epaxos.Unknown, match="Keep all replicas running"):
+                    await replace_ir(timeout_s=3)
+            else:
+                await replace_ir(timeout_s=60)
+                assert named(cluster, "CA") == "CA VA OR"
+        assert any("is not committed yet" in line for line in lines)
+        assert await put(cluster, "VA") == 1
 
 
 async def test_a_removed_voter_may_go_when_the_change_returns(
