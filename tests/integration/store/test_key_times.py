@@ -82,6 +82,18 @@ async def test_a_late_renewal_does_not_shorten_a_lock_at_any_replica_or_in_a_bac
         assert ends(*cluster.machines.values(), restored) == {renewed_ms + 1_000}
 
 
+async def test_a_lock_that_is_granted_late_lasts_for_its_ttl_from_its_sending(autojump_clock, configure):
+    """A client of Redis can rely on no more, since a reply may be late there too."""
+    async with running(configure("epaxos"), Kv) as cluster:
+        await ask(cluster, "IR", "set other v ex 60")
+        sent_ms = cluster.replicas["IR"].dispatcher.cluster_time_ms()
+        await strand(cluster, "IR", "set k v nx px 5000")
+        cluster.network.heal()
+        await trio.sleep(2)
+        assert await ask(cluster, "VA", "set k w nx px 5000") == NIL
+        assert await number(cluster, "VA", "pexpiretime k") >= sent_ms + 5_000
+
+
 @pytest.mark.parametrize("protocols", [("epaxos", "raft"), ("raft", "epaxos")])
 async def test_the_time_of_a_key_outlasts_a_switch_of_protocol(autojump_clock, configure, protocols):
     async with running(configure(protocols[0]), Kv) as cluster:

@@ -71,6 +71,21 @@ async def test_a_new_epoch_does_not_propose_a_pop_after_its_deadline(autojump_cl
         assert await ask(sites.call("IR"), "llen l") == b":1\r\n"
 
 
+async def test_a_push_back_keeps_the_last_job_although_its_list_was_deleted(autojump_clock, nursery):
+    """The pop has removed the list, so the `DEL` finds nothing, and leaves no trace that a push-back could see."""
+    site = Site(nursery)
+    await site.ask("rpush l a")
+    site.replica.holding = True
+    await (await site.client("blpop l 0")).aclose()
+    deleter = await site.client("del l")
+    site.replica.holding = False
+    site.replica.answer(1)
+    site.replica.answer(2)
+    await settled()
+    assert await said(deleter) == b":0\r\n"
+    assert await site.ask("llen l") == b":1\r\n"
+
+
 async def test_a_push_back_keeps_a_newer_score(autojump_clock, nursery):
     site = Site(nursery)
     await site.ask("zadd z 1 a")
