@@ -7,7 +7,9 @@ import site
 import sys
 import sysconfig
 import tokenize
+from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import PurePath
 from types import ModuleType
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -58,14 +60,24 @@ class Program:
         """Return the module of the program with this name. It need not be imported, since that depends on the run."""
         if name == self._name:
             return self._home
-        stem = os.path.join(self._root, *name.split("."))
-        places = {os.path.join(stem, "__init__.py"): name, f"{stem}.py": name.rpartition(".")[0]}
-        for path, package in places.items() if self._may_have(name) else ():
+        for path, package in self._places(name) if self._may_have(name) else ():
             if path in self._loaded:
                 return File(package, self._loaded[path])
             if os.path.isfile(path):
                 return File(package, _read(path))
         return None
+
+    def _places(self, name: str) -> Iterator[tuple[str, str]]:
+        """Yield the paths that a module may have, each with its package.
+
+        After `python shop/main.py` the root is `shop/`, and yet the script may import `shop.rules`.
+        """
+        steps, root = name.split("."), PurePath(self._root)
+        around = () if self._home.package else (root, *root.parents)
+        for folder in root, *(each.parent for each in around if each.name == steps[0]):
+            stem = os.path.join(folder, *steps)
+            yield os.path.join(stem, "__init__.py"), name
+            yield f"{stem}.py", name.rpartition(".")[0]
 
 
 def remember(cls: type) -> None:

@@ -59,7 +59,7 @@ def _module_of(text: str, package: str) -> _Module:
 
 def fillers(program: Program, home: str) -> Iterator[Filler]:
     """Yield the statements that change another module's variable, in all that the module `home` imports."""
-    modules = _imported(program, home)
+    modules = imported(program, home)
     for name, module in modules.items():
         for (first, *rest), statement in module.changes:
             if first in module.aliases:
@@ -67,7 +67,8 @@ def fillers(program: Program, home: str) -> Iterator[Filler]:
                     yield Filler(owner, changed, name, statement)
 
 
-def _imported(program: Program, home: str) -> dict[str, _Module]:
+def imported(program: Program, home: str) -> dict[str, _Module]:
+    """Return the module `home`, and the modules of the program that it imports, directly or not."""
     modules: dict[str, _Module] = {}
     left = [home]
     seen = {""}

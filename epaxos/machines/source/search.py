@@ -2,6 +2,9 @@
 
 The text does not tell the class of `order` in `order.total()`. So an attribute stands for its namesakes in all classes
 and modules that the method can meet. That may find too much. It misses libraries, and names that are computed.
+
+Python and libraries also call methods that no text names, such as `__eq__` or a validator. So every member of a class
+counts with its class, unless it is known that only its name calls it (`_Scope.runs_unnamed`).
 """
 
 from __future__ import annotations
@@ -14,24 +17,33 @@ from functools import cache, cached_property
 from typing import Any, Final
 
 from epaxos.machines.source.files import Program, program_of
-from epaxos.machines.source.registries import Filler, fillers
+from epaxos.machines.source.registries import Filler, fillers, imported
 from epaxos.machines.source.syntax import (
     FUNCTIONS,
     IMPORTS,
     Summary,
     bound_by,
     definitions,
+    last_name,
     origin_of,
     parse,
+    subclass_hook,
     summary_of,
 )
 
 NO_SOURCE: Final = "0" * 8
 """The hash of a method that comes with epaxos, or whose source is unknown."""
-
-
-_NAMED_FIRST: Final = ("__new__", "__init__", "__post_init__")
-"""The special methods that run only if the code names their class."""
+_PLAIN_DECORATORS: Final = frozenset(
+    {"property", "setter", "deleter", "cached_property", "classmethod", "staticmethod", "cache", "lru_cache"}
+    | {"abstractmethod", "contextmanager", "final", "overload", "override"}
+)
+"""The decorators after which only its name calls a method."""
+_MARKS: Final = frozenset({"reads", "writes"})
+_PLAIN_BASES: Final = frozenset(
+    {"object", "str", "int", "ABC", "Generic", "Protocol", "NamedTuple", "BaseModel", "RootModel", "Struct"}
+    | {"Enum", "IntEnum", "StrEnum", "Flag", "IntFlag", "Exception", "ValueError", "Refused"}
+)
+"""The classes of libraries that call no ordinary method of a subclass. Any other may, as `JSONEncoder` does."""
 
 
 class _Scope:
@@ -57,6 +69,15 @@ class _Scope:
                     if isinstance(target, ast.Attribute):
                         self._inner[node].names.setdefault(target.attr, []).append(later)
         return self._inner[node]
+
+    def runs_unnamed(self) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+        """Yield the methods of this class that are special, or that a decorator may have registered."""
+        for name, node in ((name, node) for name, nodes in self.names.items() for node in nodes):
+            if isinstance(node, FUNCTIONS) and node.name == name:
+                decorators = set(map(last_name, node.decorator_list))
+                is_special = (name.startswith("_") and name.endswith("_")) or name == "model_post_init"
+                if is_special or (decorators - _PLAIN_DECORATORS and not decorators & _MARKS):
+                    yield node
 
     def seen_by(self, statement: ast.AST) -> Iterator[_Scope]:
         """Yield the scopes in which a statement of this one finds its names. A method does not see its class."""
@@ -107,6 +128,24 @@ class Source:
                 found.setdefault(filler.name, []).append((program, filler))
         return found
 
+    @cached_property
+    def classes(self) -> list[tuple[_Scope, ast.ClassDef]]:
+        """The classes at the top of all modules that those of the machine import."""
+        modules = (self.module(each, name) for home, each in self._homes.items() for name in imported(each, home))
+        nodes = ((scope, node) for scope in filter(None, modules) for nodes in scope.names.values() for node in nodes)
+        return [(scope, node) for scope, node in nodes if isinstance(node, ast.ClassDef)]
+
+    def has_foreign_base(self, cls: ast.ClassDef) -> bool:
+        """True if a library may call any method of a class. A base stands for its namesakes in the program."""
+        lineage = [cls]
+        for each in lineage:
+            for name in map(last_name, each.bases):
+                own = [node for _, node in self.classes if node.name == name and node is not each]
+                if not own and name not in _PLAIN_BASES:
+                    return True
+                lineage += [node for node in own if node not in lineage]
+        return False
+
     def _defining(self, program: Program, value: Any) -> list[tuple[_Scope, ast.AST]]:
         """Return the statements with the qualified name of a class or a function."""
         *outer, name = value.__qualname__.replace(".<locals>", "").split(".")
@@ -122,17 +161,19 @@ class Source:
     def add_initial_state(self, transient: Collection[str]) -> None:
         """Let each hash cover `__init__` and the annotations of attributes, without the `transient` ones.
 
-        The special methods of the records count too, since `sorted` or `==` calls them without their names.
+        Any method can meet the machine and the records. So it also covers what `runs_unnamed` in them, as `sorted`
+        calls `__lt__`, and `replace` calls `__post_init__`.
         """
         for scope in self.records:
-            special = (name for name in scope.names if name.endswith("__") and name not in _NAMED_FIRST)
-            self._initial += [(scope, node) for name in special for node in scope.names[name]]
+            special = (node for name in scope.names if name.endswith("__") for node in scope.names[name])
+            self._initial += [(scope, node) for node in (*special, *scope.runs_unnamed())]
         for scope in self.machines:
+            for method in scope.runs_unnamed():
+                body = [each for step in method.body for each in _without(transient, step)]
+                filtered = ast.FunctionDef(method.name, method.args, body, method.decorator_list, None)
+                self._initial.append((scope, filtered))
             for name, node in [(name, node) for name, nodes in scope.names.items() for node in nodes]:
-                if name == "__init__" and isinstance(node, FUNCTIONS):
-                    body = [each for step in node.body for each in _without(transient, step)]
-                    self._initial.append((scope, ast.FunctionDef(name, node.args, body, [], None)))
-                elif isinstance(node, ast.AnnAssign) and node.value is None and name not in transient:
+                if isinstance(node, ast.AnnAssign) and node.value is None and name not in transient:
                     self._initial.append((scope, node))
 
     def hash_of(self, cls: type, name: str) -> str:
@@ -157,6 +198,8 @@ class _Search:
         self._attributes: set[tuple[str, str]] = set()
         self._open = dict.fromkeys([*source.machines, *source.records])
         """The classes and modules whose members count as attributes."""
+        self._classes: list[ast.ClassDef] = []
+        """The classes that count so far."""
 
     def digest(self, first: Iterable[tuple[_Scope, ast.AST]]) -> str:
         """Return the hash of these statements, and of all that they reach. Their order and places do not count."""
@@ -171,7 +214,25 @@ class _Search:
                     is_own = holder in self._source.parts and name != "__init__"
                     if is_own or scope not in self._source.machines:
                         self._look_up(scope, name)
+                        self._open_submodule(scope, name)
+            self._left += [each for each in self._listed_subclasses() if each not in self._seen]
         return hashlib.blake2b(" ".join(sorted(self._words)).encode(), digest_size=4).hexdigest()
+
+    def _open_submodule(self, scope: _Scope, name: str) -> None:
+        """A package has each of its modules as an attribute, whoever has imported that."""
+        is_package = bool(scope.package) and self._source.module(scope.program, scope.package) is scope
+        if is_package and (module := self._source.module(scope.program, f"{scope.package}.{name}")):
+            self._open[module] = None
+
+    def _listed_subclasses(self) -> Iterator[tuple[_Scope, ast.ClassDef]]:
+        """Yield the subclasses that a class may list, by `__subclasses__` or `__init_subclass__`."""
+        lists_all = any(name == "__subclasses__" for _, name in self._attributes)
+        bases = [each.name for each in self._classes if lists_all or subclass_hook(each)]
+        for name in bases:
+            for scope, node in self._source.classes:
+                if name in map(last_name, node.bases):
+                    yield scope, node
+                    bases += {node.name}.difference(bases)
 
     def _is_new(self, key: object) -> bool:
         is_new = key not in self._seen
@@ -185,7 +246,9 @@ class _Search:
             if (body := scope.inner(statement)) in self._source.machines:
                 return
             self._open[body] = None
-            declared = list(filter(_is_declaration, statement.body))
+            self._classes.append(statement)
+            called = statement.body if self._source.has_foreign_base(statement) else [*body.runs_unnamed()]
+            declared = [each for each in statement.body if not isinstance(each, FUNCTIONS) or each in called]
             self._left += [(body, each) for each in declared]
             statement = ast.ClassDef(
                 statement.name, statement.bases, statement.keywords, declared, statement.decorator_list
@@ -239,15 +302,6 @@ class _Search:
 
 def _is_called(node: ast.AST, name: str) -> bool:
     return getattr(node, "name", "") == name
-
-
-def _is_declaration(member: ast.stmt) -> bool:
-    """True for the parts of a class that take effect without being named: fields, special methods and validators."""
-    if not isinstance(member, FUNCTIONS):
-        return True
-    callees = (each.func if isinstance(each, ast.Call) else each for each in member.decorator_list)
-    is_validator = any("validator" in getattr(each, "attr", getattr(each, "id", "")) for each in callees)
-    return is_validator or member.name.endswith("__") or member.name == "model_post_init"
 
 
 def _without(transient: Collection[str], statement: ast.stmt) -> Iterator[ast.stmt]:

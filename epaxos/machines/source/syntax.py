@@ -18,6 +18,10 @@ _SCOPES: Final = (*FUNCTIONS, ast.Lambda, ast.ClassDef, *_COMPREHENSIONS)
 _IGNORED: Final = ("ctx", "kind", "type_comment")
 _LOGS: Final = re.compile(r"(?i)print|_*(log|logger|logging)\.(debug|info|warning|error|exception|critical)")
 _HARMLESS: Final = ("len", "repr", "str")
+_CONSOLE: Final = ("sys.stdout", "sys.stderr", "stdout", "stderr")
+_GETTERS: Final = ("getattr", "hasattr", "setattr", "attrgetter", "methodcaller")
+"""The functions that take the name of an attribute as a text."""
+_IN_FORMAT: Final = re.compile(r"\{\w*(\.[\w.]+)")
 
 
 class Summary(NamedTuple):
@@ -54,10 +58,11 @@ def summary_of(statement: ast.AST) -> Summary:
             left += [(each, local) for each in reversed(node)]
         elif isinstance(node := _plain(node), ast.Constant):
             words.append(hex(node.value) if type(node.value) is int else ascii(node.value))
+            found.attributes.update(_attributes_in(" ".join(_IN_FORMAT.findall(words[-1]))))
         elif isinstance(node, ast.AST):
-            fields = _fields(node)
-            words.append(f"{type(node).__name__}({' '.join(fields)})")
             inner = local | _bound_in(node) if isinstance(node, _SCOPES) else local
+            fields = _fields(node, inner)
+            words.append(f"{type(node).__name__}({' '.join(fields)})")
             for name, value in reversed(fields.items()):
                 left.append((value, inner if name == "body" or isinstance(node, _COMPREHENSIONS) else local))
             _note(node, local, found)
@@ -68,10 +73,10 @@ def summary_of(statement: ast.AST) -> Summary:
     return found._replace(digest=digest, has_assert=has_assert)
 
 
-def _fields(node: ast.AST) -> dict[str, Any]:
+def _fields(node: ast.AST, local: frozenset[str]) -> dict[str, Any]:
     """Return the fields that count, by name. Empty ones do not, since a later Python has further fields."""
     fields = {
-        name: [each for each in value if not _is_idle(each)] if isinstance(value, list) else value
+        name: [each for each in value if not _is_idle(each, local)] if isinstance(value, list) else value
         for name, value in ast.iter_fields(node)
         if name not in _IGNORED
     }
@@ -98,12 +103,18 @@ def _plain(node: Any) -> Any:
     return values[0] if values else ast.Constant("")
 
 
-def _is_idle(node: Any) -> bool:
-    """True for `pass`, a docstring, and a line such as `log.info(…)` whose arguments call nothing of the program."""
+def _is_idle(node: Any, local: frozenset[str] = frozenset()) -> bool:
+    """True for `pass`, a docstring, and a line such as `log.info(…)` whose arguments call nothing of the program.
+
+    A `log` among the `local` names may be a part of the state, and so may a file that `print` writes to.
+    """
     if not isinstance(node, ast.Expr):
         return isinstance(node, ast.Pass)
     if not isinstance(call := node.value, ast.Call):
         return isinstance(call, ast.Constant)
+    files = (_dotted(each.value) for each in call.keywords if each.arg == "file")
+    if _root(call.func) in local or any(each not in _CONSOLE for each in files):
+        return False
     effects = (each for each in ast.walk(call) if isinstance(each, ast.Call | ast.NamedExpr) and each is not call)
     is_harmless = all(isinstance(each, ast.Call) and _dotted(each.func) in _HARMLESS for each in effects)
     return is_harmless and bool(_LOGS.fullmatch(_dotted(call.func)))
@@ -116,6 +127,18 @@ def _dotted(node: ast.AST) -> str:
     return getattr(node, "id", "")
 
 
+def last_name(node: ast.AST) -> str:
+    """Return `c` for `c`, `a.b.c`, `a.c(1)` and `c[T]`."""
+    while isinstance(node, ast.Call | ast.Subscript):
+        node = node.func if isinstance(node, ast.Call) else node.value
+    return str(getattr(node, "attr", getattr(node, "id", "")))
+
+
+def _attributes_in(text: str) -> set[tuple[str, str]]:
+    """Return each word of a text as an attribute, of any object."""
+    return {("", name) for name in re.findall(r"\w+", text)}
+
+
 def _note(node: ast.AST, local: frozenset[str], found: Summary) -> None:
     if isinstance(node, ast.Name) and node.id not in local:
         found.names.add(node.id)
@@ -123,6 +146,11 @@ def _note(node: ast.AST, local: frozenset[str], found: Summary) -> None:
         found.attributes.add(
             ("[]" if isinstance(node.value, ast.Subscript) else getattr(node.value, "attr", ""), node.attr)
         )
+    elif isinstance(node, ast.MatchClass):
+        found.attributes.update(_attributes_in(" ".join(node.kwd_attrs)))
+    elif isinstance(node, ast.Call) and last_name(node.func) in _GETTERS:
+        names = (str(each.value) for each in node.args if isinstance(each, ast.Constant))
+        found.attributes.update(_attributes_in(" ".join(names)))
     elif isinstance(node, IMPORTS):
         found.imports.append(node)
     elif (annotation := getattr(node, "annotation", None)) is not None:
@@ -154,11 +182,18 @@ def definitions(block: Sequence[ast.AST]) -> Iterator[tuple[str, ast.AST]]:
     functions = {name: node for name, node in found if isinstance(node, FUNCTIONS)}
     own = {name for name, _ in found} - {name for name, node in found if isinstance(node, IMPORTS)}
     for statement in dict.fromkeys(node for _, node in found) | dict.fromkeys(block):
+        if isinstance(statement, ast.ClassDef) and (hook := subclass_hook(statement)):  # it may fill `RULES`
+            yield from ((name, statement) for name in changed_by(hook))
         for callee in _callees(statement):
             if isinstance(callee, ast.Attribute) and _root(callee) in own:  # as `@fee.register`
                 yield _root(callee), statement
             elif isinstance(callee, ast.Name) and callee.id in functions:  # as `@rule`, which fills `RULES`
                 yield from ((name, statement) for name in changed_by(functions[callee.id]))
+
+
+def subclass_hook(cls: ast.ClassDef) -> ast.AST | None:
+    """Return the `__init_subclass__` of a class, if it has one."""
+    return next((each for each in cls.body if isinstance(each, FUNCTIONS) and each.name == "__init_subclass__"), None)
 
 
 def changes(block: Sequence[ast.AST]) -> Iterator[tuple[list[str], ast.AST]]:

@@ -3,11 +3,13 @@
 import importlib
 import itertools
 import sys
+from unittest import mock
 
 import pytest
 
 from epaxos.machines.source.search import NO_SOURCE, Source
 from epaxos.objects.schema import schema_of
+from tests.support.releases import module_of
 
 FILES = {
     "__init__": "",
@@ -167,3 +169,88 @@ def test_method_without_source_has_a_fixed_hash():
     names = {"__name__": "typed_in"}
     exec("class Shop:\n def add(self): pass", names)
     assert Source([names["Shop"]]).hash_of(names["Shop"], "add") == NO_SOURCE
+
+
+SHOP = """
+import dataclasses, enum, epaxos, io, json, operator, pydantic, sys
+{top}
+class Shop(epaxos.Replicated, transient=["cache"]):
+    def __init__(self):
+        self.state, self.cache = dict(), None
+    @epaxos.writes
+    def add(self, order):
+        {body}
+    {members}
+"""
+ORDER = "@dataclasses.dataclass\nclass Order:\n net: int\n "
+MODEL = "class Order(pydantic.BaseModel, validate_assignment=True):\n net: int\n "
+GROSS = ORDER + "@property\n def gross(self): return EDIT"
+HANDLERS = "HANDLERS = {}\ndef handler(method): HANDLERS[method.__name__] = method"
+PLUGINS = "class Plain(Rule): pass\nclass Vip(Plain):\n def fee(self): return EDIT"
+UNNAMED = {
+    "computed field": ("order.model_dump()", MODEL + "@pydantic.computed_field\n def gross(self) -> int: return EDIT"),
+    "serializer": ("order.model_dump()", MODEL + "@pydantic.field_serializer('net')\n def text(self, v): return EDIT"),
+    "validator": ("order.net = 1", MODEL + "@pydantic.field_validator('net')\n def check(cls, v): return EDIT"),
+    "replace": ("dataclasses.replace(order)", ORDER + "def __post_init__(self): self.net *= EDIT"),
+    "enum": ("Kind(order)", "class Kind(enum.Enum):\n @classmethod\n def _missing_(cls, value): return EDIT"),
+    "callback": ("json.dumps(order, cls=Text)", "class Text(json.JSONEncoder):\n def default(self, o): return EDIT"),
+    "inherited callback": (
+        "json.dumps(order, cls=Text)",
+        "class JSONEncoder(json.JSONEncoder): pass\nclass Text(JSONEncoder):\n def default(self, o): return EDIT",
+    ),
+    "special method": ("self[order] = 1", "", "def __setitem__(self, key, value): self.state[key] = EDIT"),
+    "registered method": ("HANDLERS[order](self)", HANDLERS, "@handler\n    def pay(self): return EDIT"),
+    "pattern": ("match order:\n         case Order(gross=0): return 1", GROSS),
+    "getattr": ("getattr(order, 'gross', 0)", GROSS),
+    "getattr of self": ("getattr(self, 'fee')()", "", "def fee(self): return EDIT"),
+    "attrgetter": ("max(order, key=operator.attrgetter('first.gross'))", GROSS),
+    "format": ("return '{0.gross:d}'.format(order)", GROSS),
+    "print to a file": ("print(EDIT, file=order)",),
+    "own log": ("log = self.state[order]; log.info(EDIT)",),
+    "subclasses": ("[each().fee() for each in Rule.__subclasses__()]", "class Rule: pass\n" + PLUGINS),
+    "registered subclass": (
+        "RULES[order]().fee()",
+        "RULES = {}\nclass Rule:\n def __init_subclass__(cls): RULES[cls.__name__] = cls\n" + PLUGINS,
+    ),
+}
+"""The body of a method, the top of its module and further members. The method runs EDIT, but no name leads there."""
+IDLE = {
+    "helper of a model": ("Order(net=1)", MODEL + "@property\n def gross(self): return EDIT"),
+    "helper of an enum": ("Kind(order)", "class Kind(str, enum.Enum):\n def label(self): return EDIT"),
+    "helper of a subclass": ("Vip()", "class Rule: pass\n" + PLUGINS),
+    "other subclass": ("Rule().fee()", "class Rule: pass\n" + PLUGINS),
+    "default of a setting": ("return order['site']", "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT"),
+    "decorated read": ("pass", "def timed(f): return f", "@epaxos.reads\n    @timed\n    def get(self): return EDIT"),
+    "transient attribute": ("pass", "", "def __post_init__(self): self.cache = EDIT"),
+    "print to stderr": ("print(EDIT, file=sys.stderr)",),
+}
+
+
+def revisions_of_edits(body, top="", members=""):
+    source = SHOP.format(body=body, top=top, members=members)
+    return {revision(module_of(source.replace("EDIT", each)).Shop) for each in "12"}
+
+
+@pytest.mark.parametrize("case", UNNAMED)
+def test_hash_sees_code_that_runs_without_its_name(case):
+    assert len(revisions_of_edits(*UNNAMED[case])) == 2
+
+
+@pytest.mark.parametrize("case", IDLE)
+def test_hash_ignores_code_that_the_method_cannot_run(case):
+    assert len(revisions_of_edits(*IDLE[case])) == 1
+
+
+@pytest.mark.parametrize("as_script", [False, True])
+def test_hash_sees_a_module_of_its_package_that_only_the_package_imports(tmp_path, monkeypatch, as_script):
+    found = set()
+    for rate in "12":
+        (folder := tmp_path / rate / f"till{as_script}").mkdir(parents=True)
+        (folder / "__init__.py").write_text("from .fees import OTHER")
+        (folder / "fees.py").write_text(f"OTHER = 0\nRATE = {rate}")
+        source = SHOP.format(top=f"import {folder.name} as till", body="return till.fees.RATE", members="")
+        (folder / "till_main.py").write_text(source)
+        with monkeypatch.context() as patch, mock.patch.dict(sys.modules):
+            patch.setattr(sys, "path", [str(folder), str(folder.parent), *sys.path])
+            found.add(revision(importlib.import_module("till_main" if as_script else f"{folder.name}.till_main").Shop))
+    assert len(found) == 2
