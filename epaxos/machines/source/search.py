@@ -176,6 +176,11 @@ class Source:
                 if isinstance(node, ast.AnnAssign) and node.value is None and name not in transient:
                     self._initial.append((scope, node))
 
+    def add_types(self, kinds: Collection[type]) -> None:
+        """Let each hash cover the fields of types that the state may hold, since a copy runs their validators."""
+        for program in self._homes.values():
+            self._initial += [each for kind in kinds for each in self._defining(program, kind)]
+
     def hash_of(self, cls: type, name: str) -> str:
         """Return the hash of a method of one of the classes, and of all that it reaches."""
         owner = next(base for base in cls.__mro__ if name in vars(base))

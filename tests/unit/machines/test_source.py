@@ -172,9 +172,10 @@ def test_method_without_source_has_a_fixed_hash():
 
 
 SHOP = """
-import dataclasses, enum, epaxos, io, json, operator, pydantic, sys
+import attrs, dataclasses, enum, epaxos, json, operator, pydantic, sys, typing
+CONVERTERS = dict()
 {top}
-class Shop(epaxos.Replicated, transient=["cache"]):
+class Shop(epaxos.Replicated, transient=["cache"], converters=CONVERTERS):
     def __init__(self):
         self.state, self.cache = dict(), None
     @epaxos.writes
@@ -192,6 +193,16 @@ UNNAMED = {
     "serializer": ("order.model_dump()", MODEL + "@pydantic.field_serializer('net')\n def text(self, v): return EDIT"),
     "validator": ("order.net = 1", MODEL + "@pydantic.field_validator('net')\n def check(cls, v): return EDIT"),
     "replace": ("dataclasses.replace(order)", ORDER + "def __post_init__(self): self.net *= EDIT"),
+    "field of a converted type": (
+        "attrs.evolve(order)",
+        "@attrs.define\nclass Order:\n net: int = attrs.field(converter=lambda net: EDIT)\n"
+        "CONVERTERS[Order] = attrs.astuple, lambda fields: Order(*fields)",
+    ),
+    "field of another write's argument": (
+        "self.state[0].model_validate(order)",
+        MODEL + "net: typing.Annotated[int, pydantic.AfterValidator(lambda net: EDIT)]",
+        "@epaxos.writes\n    def put(self, order: Order): ...",
+    ),
     "enum": ("Kind(order)", "class Kind(enum.Enum):\n @classmethod\n def _missing_(cls, value): return EDIT"),
     "callback": ("json.dumps(order, cls=Text)", "class Text(json.JSONEncoder):\n def default(self, o): return EDIT"),
     "inherited callback": (
@@ -220,6 +231,11 @@ IDLE = {
     "helper of a subclass": ("Vip()", "class Rule: pass\n" + PLUGINS),
     "other subclass": ("Rule().fee()", "class Rule: pass\n" + PLUGINS),
     "default of a setting": ("return order['site']", "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT"),
+    "setting that a read returns": (
+        "pass",
+        "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT",
+        "@epaxos.reads\n    def get(self) -> Settings: ...",
+    ),
     "decorated read": ("pass", "def timed(f): return f", "@epaxos.reads\n    @timed\n    def get(self): return EDIT"),
     "transient attribute": ("pass", "", "def __post_init__(self): self.cache = EDIT"),
     "print to stderr": ("print(EDIT, file=sys.stderr)",),
