@@ -23,7 +23,7 @@ class Inbox:
     ) -> None:
         """`ring` is called when an input is put into the empty inbox, to schedule a turn."""
         self._max_messages = max_messages
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self.is_held = False
         """True while the engine asks that no peer be read, however few inputs wait."""
         self._inputs: list[Input] = []
@@ -59,7 +59,7 @@ class Inbox:
 
     def is_full(self) -> bool:
         """True while connections from peers should not be read."""
-        return len(self._inputs) >= self._max_messages or self._bytes >= self._max_bytes or self.is_held
+        return len(self._inputs) >= self._max_messages or self._bytes >= self.max_bytes or self.is_held
 
     def call_with_room(self, go_on: Callable[[], None]) -> None:
         """Call `go_on` once, when the engine has taken the waiting inputs and the inbox is not held."""

@@ -80,6 +80,7 @@ class Parts(abc.ABC):
 
     __slots__ = (
         "__weakref__",
+        "_affordable_percent",
         "_backlog_percent",
         "_cluster_version",
         "_delivered",
@@ -232,6 +233,8 @@ class Parts(abc.ABC):
         """True if commands are waiting for the engine's next turn, or for enough other commands to fill a batch."""
         self._backlog_percent = 0
         """The disk's write backlog that the engine was last given, in percent of the store's maximum."""
+        self._affordable_percent = 100
+        """The backlog from which no peer is read, because memory is short. See `Driver._bound_transit`."""
         self._announced_memory = False, 0
         self._free_space: FreeSpace | None = None
         """The free disk space that the engine was last given, or None before the first turn."""
