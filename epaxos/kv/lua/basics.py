@@ -85,7 +85,7 @@ def tonumber(run: Run, arguments: list[Value]) -> list[Value]:
     """Return a value as a number, or nil."""
     base = need_int(b"tonumber", arguments, 1, 10)
     if base == 10:
-        return [values.to_number(need(b"tonumber", arguments, 0))]
+        return [values.to_number(need(b"tonumber", arguments, 0), run.digits_max)]
     text = need_string(b"tonumber", arguments, 0)
     if not 2 <= base <= 36:
         raise bad_argument(b"tonumber", 1, b"base out of range")

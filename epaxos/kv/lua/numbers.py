@@ -15,8 +15,11 @@ _HEX: Final = re.compile(
     rb"[ \t-\r]*([+-]?0[xX](?:[\da-fA-F]++\.?[\da-fA-F]*+|\.[\da-fA-F]+)(?:[pP][+-]?\d+)?)[ \t-\r]*"
 )
 _NAMED: Final = {b"inf": INF, b"infinity": INF, b"nan": NAN}
-_DIGITS_MAX: Final = 200
+DIGITS_MAX: Final = 200
 """A longer number is none: long ones take time."""
+ARGUMENT_DIGITS_MAX: Final = 400
+"""The same for `tonumber` and arithmetic, which read a script's arguments. Clients write a double with up to 309 digits
+before the point."""
 
 _EXACT_MAX: Final = 1 << 53
 _EXPONENT_MAX: Final = 1100
@@ -27,10 +30,10 @@ _exact: Final = Decimal.from_float
 """Unlike the constructor, it ignores the traps that an embedding program has set."""
 
 
-def parse(text: bytes) -> float | None:
+def parse(text: bytes, digits_max: int = DIGITS_MAX) -> float | None:
     """Return the number that a string holds, or None."""
-    text = text[: _DIGITS_MAX + 1].partition(b"\0")[0]  # where a number ends in C
-    if len(text) > _DIGITS_MAX:
+    text = text[: digits_max + 1].partition(b"\0")[0]  # where a number ends in C
+    if len(text) > digits_max:
         return None
     if found := _DECIMAL.fullmatch(text):
         return float(found[1])

@@ -237,11 +237,11 @@ def type_name(value: Value) -> bytes:
     return _NAMES[type(value)]
 
 
-def to_number(value: Value) -> float | None:
+def to_number(value: Value, digits_max: int = numbers.DIGITS_MAX) -> float | None:
     """Return a number or a string that holds one as a number, or None."""
     if type(value) is float:
         return value
-    return numbers.parse(value) if type(value) is bytes else None
+    return numbers.parse(value, digits_max) if type(value) is bytes else None
 
 
 def to_string(value: Value) -> bytes | None:
@@ -439,7 +439,7 @@ _OPERATORS: Final[dict[bytes, Callable[[float, float], float]]] = {
 def arithmetic(run: Run, event: bytes, a: Value, b: Value) -> Value:
     """Return the result of an arithmetic operator. Raises LuaError if an operand is not a number."""
     run.surcharge(CONVERSION_STEPS)
-    left, right = to_number(a), to_number(b)
+    left, right = to_number(a, run.digits_max), to_number(b, run.digits_max)
     if left is not None and right is not None:
         if event == b"__pow":
             run.work(POWER_STEPS)
