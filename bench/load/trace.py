@@ -9,9 +9,11 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import COMMANDS_MAX, KEYS_MAX, CellLoad, Schedule
@@ -30,9 +32,11 @@ _SEPARATORS: Final = ",;\t|"
 _TITLES_WITHIN: Final = 100
 """The row of titles is looked for in this many lines. Those above it are a heading."""
 _ROUNDED: Final = re.compile(r"[0-9](?:[.,]([0-9]+))?e\+?([0-9]{1,3})", re.IGNORECASE)
-_NO_KEY: Final = re.compile(r"[,;|]|^(?:-|#?n/a|null|nan|none|#[a-z/0]+[!?])$|[0-9]\.[0-9]+e\+[0-9]", re.IGNORECASE)
-"""Lists with other separators, words for no value, and long numbers that a spreadsheet has rounded. Taken as keys, they
-would hide conflicts or invent them."""
+_SHORTENED: Final = re.compile(r"[1-9](?:\.[0-9])?e\+0[5-7]")
+"""R writes a round number so, such as 1e+05. It has lost no digits."""
+_LIST: Final = re.compile(r"[,;|]")
+_NO_KEY: Final = re.compile(r"^(?:-|#?n/a|null|nan|none|#[a-z/0]+[!?])$|[0-9]\.[0-9]+e\+[0-9]", re.IGNORECASE)
+"""Words for no value, and long numbers that a spreadsheet has rounded. Taken as keys, they would invent conflicts."""
 
 
 class _Row(NamedTuple):
@@ -61,6 +65,11 @@ class TraceLoad(CellLoad):
     def counts(self) -> dict[str, int]:
         """The number of commands of each site."""
         return {site: len(own) for site, own in self.commands.items()}
+
+    @cached_property
+    def kinds(self) -> Mapping[str, Counter[Kind]]:
+        """As `CellLoad.kinds`."""
+        return {site: Counter(each.kind for each in own) for site, own in self.commands.items()}
 
     def offered_per_s(self, sites: int) -> float:
         """As `CellLoad.offered_per_s`."""
@@ -109,6 +118,7 @@ def read_trace(path: Path, sites: Sequence[str], *, clients: int, **settings: An
 
 def _commands(text: str, sites: Sequence[str]) -> dict[str, list[Arrival]]:
     """Return the commands of each site that has any. Time 0 is the whole second in which the first is due."""
+    csv.field_size_limit(max(len(text), csv.field_size_limit()))  # a further column may hold whole values
     file = io.StringIO(text)
     line, separator, titles = _titles(file)
     rows = list(_rows(file, line, separator, titles, sites))
@@ -197,6 +207,11 @@ def _keys(cell: str) -> list[bytes]:
         raise ConfigError(f"{len(keys)} keys: a command has 1 to {KEYS_MAX}")
     if _NO_KEY.search(cell) or "\n" in cell:
         raise ConfigError(f"{cell[:80]!r} does not look like keys: write them in full, and separate them by spaces")
+    if found := _LIST.search(cell):
+        raise ConfigError(
+            f"{cell[:80]!r} may be one key or several: separate keys by spaces, or write {quote(found[0])} for a"
+            f" {found[0]!r} inside a key"
+        )
     return [key.encode() for key in keys]
 
 
@@ -218,7 +233,9 @@ def _times_us(rows: Sequence[_Row], separator: str) -> list[int]:
 
 def _time_us(cell: str, mark: str) -> int | None:
     """Return the microseconds in a cell of milliseconds, or None. A spreadsheet's `1.7E+12` has lost its digits."""
-    if (rounded := _ROUNDED.fullmatch(cell)) and int(rounded[2]) > len(rounded[1] or ""):
+    sign, digits = -1 if cell.startswith("-") else 1, cell.removeprefix("-")
+    rounded = _ROUNDED.fullmatch(digits)
+    if rounded and int(rounded[2]) > len(rounded[1] or "") and not _SHORTENED.fullmatch(digits):
         return None
-    ms = number(cell.removesuffix("ms").rstrip(), mark)
-    return round(ms * 1_000) if ms is not None and math.isfinite(ms * 1_000) else None
+    ms = number(digits.removesuffix("ms").rstrip(), mark)
+    return sign * round(ms * 1_000) if ms is not None and math.isfinite(ms * 1_000) else None

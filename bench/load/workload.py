@@ -7,8 +7,11 @@ Time 0 is the start of the first seed. Earlier commands are not measured.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from random import Random
 from typing import Any, Final
 
@@ -84,6 +87,11 @@ class CellLoad:
         parts += [f"{self.burst} times the rate in the first second of each seed"] * (self.burst > 1)
         parts += [f"one {self.connection} connection a site"] * bool(self.connection)
         return ", ".join(parts)
+
+    @property
+    def kinds(self) -> Mapping[str, Counter[Kind]]:
+        """Site -> its number of commands of each kind. Empty if all sites have the same mix."""
+        return {}
 
     @property
     def seed_us(self) -> int:

@@ -67,6 +67,9 @@ def samples():
         TRACE.replace("\n12.5", "\n,,,\nat_ms,site,op,keys\n12.5"),
         ",keys,op,site,at_ms,note\n0,c,read-then-write,CA,1250,late\n1,a,read,VA,12.5\n2,a b,write,CA,0\n",
         TRACE.replace("\n0,", "\n1772366400000,").replace("12.5", "1772366400012.5").replace("1250", "1772366401250"),
+        TRACE.replace("\n0,", "\n1e+05,").replace("12.5", "100012.5").replace("1250", "101250"),
+        TRACE.replace("\n0,", "\n-1000,").replace("12.5", "-987.5").replace("1250", "250"),
+        pytest.param(TRACE.replace("keys", "keys,body").replace("a b", "a b," + "v" * 200_000), id="long cell"),
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -82,7 +85,8 @@ def test_a_trace_is_read_as_people_save_it(text, encoding):
         (TRACE.replace("read,a", "read"), "line 3: 0 keys"),
         (TRACE.replace("read,a", "read,#N/A"), "line 3: '#N/A' does not look like keys"),
         (TRACE.replace("read,a", "read,1.23E+15"), "line 3: '1.23E+15' does not look like keys"),
-        (TRACE.replace("a b", '"a,b"'), "line 2: 'a,b' does not look like keys"),
+        (TRACE.replace("a b", '"a,b"'), "line 2: 'a,b' may be one key or several: separate keys by spaces, or write"),
+        (TRACE.replace("12.5", "1.23457e+06"), "line 3: '1.23457e+06' is not a time"),
         (TRACE.replace("a b", "a,b"), "line 2: 5 cells for 4 titles"),
         (TRACE.replace("a b", '"a b'), "line 2: unexpected end of data: is a quote missing?"),
         (TRACE.replace("12.5", "12,5"), "line 3: 5 cells for 4 titles"),
@@ -155,6 +159,33 @@ def test_the_samples_of_one_cell_replay_to_the_same_medians():
         assert again["label"] == cell["label"]
         for kind in ("writes", "reads"):
             assert again["kinds"][kind]["p50"] == pytest.approx(cell["kinds"][kind]["p50"], rel=0.02)
+
+
+def write_trace(*parts):
+    """Each part is a number of commands within a second, their site and their op."""
+    rows = [f"{1000 * at // count},{site},{op},{site}{op}{at}" for count, site, op in parts for at in range(count)]
+    read("\n".join(["at_ms,site,op,keys", *rows]))
+
+
+def test_a_site_counts_by_its_share_of_the_writes_or_of_the_reads():
+    write_trace((40, "CA", "write"), (1, "CA", "read"), (60, "IR", "read"), (1, "IR", "write"))
+    (cell,) = run("--trace trace.csv --protocols raft --leaders CA")["cells"]
+    for kind, site in (("writes", "CA"), ("reads", "IR")):
+        found = cell["kinds"][kind]
+        assert [found[name] for name in ("p50", "mean", "computed")] == pytest.approx([found["sites"][site]] * 3, 0.1)
+
+
+def test_the_plan_adds_a_read_only_to_the_writes_that_have_one():
+    write_trace((30, "CA", "write"), (10, "CA", "read-then-write"))
+    (cell,) = run("--trace trace.csv --protocols epaxos")["cells"]
+    assert cell["kinds"]["writes"]["computed"] == pytest.approx(1.25 * 72_000)
+
+
+def test_with_local_reads_the_best_leader_is_placed_for_the_writers():
+    write_trace((25, "CA", "write"), (75, "IR", "read"))
+    cells = run("--trace trace.csv --protocols raft --leaders all --local-reads")["cells"]
+    medians_us = [cell["kinds"]["writes"]["p50"] for cell in cells]
+    assert medians_us[0] == min(medians_us)
 
 
 def test_a_sample_tells_the_commit_from_the_execution():
