@@ -192,6 +192,7 @@ async def measure(
     """Load a prepared cluster, whose voters are the sites of `matrix`. Raises as `run_cell`.
 
     On links that are not clean, replicas may lose or change their leader. That is a result there, and no error.
+    The caller has then run `fill`, before it changed the links.
     """
     leader, before = await _leader(cluster, matrix, doubt) if is_clean else cluster.spec.leader, {}
 
@@ -201,7 +202,8 @@ async def measure(
             before[site] = await cluster.status(site)
 
     progress("drawing the commands")
-    loaded = await run_load(cluster, placement or Placement.everywhere(matrix), load_, progress, warmed=reset)
+    placed = placement or Placement.everywhere(matrix)
+    loaded = await run_load(cluster, placed, load_, progress, is_filled=not is_clean, warmed=reset)
     statuses = {site: await cluster.status(site) for site in matrix.sites}
     if is_clean and await _leader(cluster, matrix, doubt) != leader:
         doubt("the leader changed during the measurement, so no single bound holds for all of it")
@@ -289,9 +291,26 @@ async def load_sites(cluster: LocalCluster, shape: load.Shape, seed: str, progre
     return (await run_schedule(cluster, plans, shape, progress)).tallies
 
 
-async def run_load(target: Target, placement: Placement, load_: CellLoad, progress: Progress, **options: Any) -> Loaded:
+async def fill(target: Target, placement: Placement, load_: CellLoad, progress: Progress) -> None:
+    """Write the keys that a load will read, and wait for the replies. Raises as `run_schedule`."""
+    plans, _ = load_.split(load_.schedule(list(placement.via), placement.weights))
+    if any(plans.values()):
+        await run_schedule(target, plans, load_.shape(_POLL_S), progress, placement=placement)
+
+
+async def run_load(
+    target: Target,
+    placement: Placement,
+    load_: CellLoad,
+    progress: Progress,
+    *,
+    is_filled: bool = False,
+    **options: Any,
+) -> Loaded:
     """Send the load of each site with clients to its voter. Options and errors are as for `run_schedule`."""
     plans = load_.schedule(list(placement.via), placement.weights)
+    if is_filled:
+        _, plans = load_.split(plans)
     return await run_schedule(target, plans, load_.shape(), progress, placement=placement, **options)
 
 

@@ -143,6 +143,21 @@ class CellLoad:
             self._fill(plans, until_us=-self._warmup_us)
         return plans
 
+    def split(self, plans: Schedule) -> tuple[Schedule, Schedule]:
+        """Return the writes that create the keys for reads, as a schedule that ends at time 0, and all other commands.
+
+        Those writes are a burst. On a narrow or lossy link they would still be queued when the measurement begins.
+        """
+        fill: Schedule = {site: [] for site in plans}
+        rest: Schedule = {site: [] for site in plans}
+        for site, plan in plans.items():
+            for client in plan:
+                at = bisect_left(client, -self._warmup_us, key=attrgetter("at_us"))
+                if at:
+                    fill[site].append([each._replace(at_us=each.at_us + self._warmup_us) for each in client[:at]])
+                rest[site].append(client[at:])
+        return fill, rest
+
     def _scaled(self, factor: float) -> CellLoad:
         """Return a multiple of this load, whose clients keep about their rate."""
         clients = max(1, round(self.clients * factor))

@@ -18,6 +18,7 @@ from epaxos.bench.report.findings import (
     doubts,
     ends,
     flaws,
+    per_s,
     real_or_virtual,
     saturation,
     verdict,
@@ -91,7 +92,7 @@ def _subject(found: Findings) -> str:
     workloads = list(dict.fromkeys(cell["keys"] for cell in found.cells))
     varied = {"disk": found.disks, "links": found.networks, "workload": workloads}
     if len(found.rates) > 1:  # a page often has several such sections, so their headings begin differently
-        return f"From {found.rates[0]:,.0f} to {found.rates[-1]:,.0f} commands/s, {workloads[0]}{_mode(found)}"
+        return f"From {per_s(found.rates[0])} to {per_s(found.rates[-1])} commands/s, {workloads[0]}{_mode(found)}"
     by = next((name for name, values in varied.items() if len(values) > 1), None)
     if by == "workload":
         by = "conflict rate" if all(cell["zipf"] is None for cell in found.cells) else by
@@ -181,7 +182,7 @@ def curves(found: Findings) -> Iterator[Chart]:
     workloads = dict.fromkeys(cell["keys"] for cell in found.cells)
     settings = {cell["setting"]: cell["setting"] if len(found.networks) > 1 else cell["disk"] for cell in found.cells}
     for rate, setting in product(found.rates, settings):
-        cells, at = having(offered_per_s=rate, setting=setting), method(f"{rate:,.0f}/s", settings[setting])
+        cells, at = having(offered_per_s=rate, setting=setting), method(f"{per_s(rate)}/s", settings[setting])
         plain = sorted((cell for cell in cells if cell["zipf"] is None), key=itemgetter("conflict"))
         skewed = sorted((cell for cell in cells if cell["zipf"] is not None), key=itemgetter("keys"))
         frame = Chart("conflict rate", at, "% of the commands on one key", "ms", ())
@@ -194,7 +195,7 @@ def curves(found: Findings) -> Iterator[Chart]:
         yield from along(frame, cells, itemgetter("offered_per_s"), hidden=flaws)
     for keys, rate in product(workloads, found.rates):
         varied = "links" if len(found.networks) > 1 else "disk"
-        frame = Chart(varied, method(keys, f"{rate:,.0f}/s"), varied, "ms", (), "bars")
+        frame = Chart(varied, method(keys, f"{per_s(rate)}/s"), varied, "ms", (), "bars")
         cells = having(keys=keys, offered_per_s=rate)
         yield from along(frame, cells, lambda cell: textwrap.fill(settings[cell["setting"]], 14))
 

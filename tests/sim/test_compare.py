@@ -132,6 +132,22 @@ def test_a_leader_without_links_is_deposed_and_the_run_says_so() -> None:
     assert "the leader did not lead all the time" in small("--protocols raft --links 'CA-VA cut, CA-IR cut'")["table"]
 
 
+def test_a_disk_whose_stalls_depose_the_leader_is_a_result() -> None:
+    result = small("--protocols raft --disks 2,2+6000/20")
+    assert [cell["was_deposed"] for cell in result["cells"]] == [False, True]
+    assert "the leader did not lead all the time" in result["table"]
+
+
+def test_the_keys_for_reads_are_written_before_the_links_get_narrow() -> None:
+    (cell,) = small("--protocols raft --reads 100 --value-bytes 10000 --links rate=1mbit")["cells"]
+    assert cell["kinds"]["reads"]["count"] == 75 and cell["pooled_cdf_us"][-1] < 500_000
+
+
+def test_a_low_rate_is_not_rounded_to_nothing() -> None:
+    said = " ".join(small("--protocols raft --seconds 20 --rates 0.05,0.1")["table"].split())
+    assert "offer 0.15 or 0.3 commands/s" in said and "0 % conflicts, 0.15/s" in said
+
+
 def test_each_network_is_a_cell_with_its_delays_and_rates() -> None:
     result = small("--protocols epaxos --value-bytes 5000 --links clean --links 'IR>VA delay=64ms' --links rate=4mbit")
     clean, longer, narrow = map(medians_ms, result["cells"])
