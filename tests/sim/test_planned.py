@@ -244,7 +244,7 @@ def test_results_on_other_sites_of_one_matrix_are_not_called_different_matrices(
 @pytest.mark.parametrize("protocol", ["epaxos", "raft", "vr"])
 @pytest.mark.parametrize("words", ["--sites CA,VA,IR --links delay=1500ms", "--matrix {}", "--matrix {} --local-reads"])
 def test_compare_measures_only_once_a_cluster_on_long_links_serves(protocol, words, tmp_path):
-    (tmp_path / "far.csv").write_text("CA,VA,3000\nCA,IR,3000\nVA,IR,3000\n")
+    (tmp_path / "far.csv").write_text("CA,VA,3000 ms\nCA,IR,3000 ms\nVA,IR,3000 ms\n")
     words = words.format(tmp_path / "far.csv")
     (cell,) = compare(f"--protocols {protocol} --leaders VA --seconds 20 --rate 0.1 {words}")["cells"]
     assert not cell["was_deposed"] and not any(each["failed"] for each in cell["sites"].values())
