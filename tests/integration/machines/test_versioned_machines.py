@@ -2,7 +2,7 @@
 
 import io
 import json
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 import pytest
 import trio
@@ -155,6 +155,21 @@ async def test_a_backup_runs_each_command_under_its_own_version(configure, sourc
     restored = replace(config, cluster_id=epaxos.restore("backup", config, "CA", data="new/CA")["cluster_id"])
     async with opened(restored, "CA", "new", Second) as replica:
         assert await pay(replica) == 28
+
+
+@pytest.mark.trio
+async def test_frozen_dataclass_gets_its_version(autojump_clock, cluster_text):
+    @dataclass(frozen=True)
+    class Visits(epaxos.VersionedMachine):
+        machine_version = 2
+        versions: list[int] = field(default_factory=list)
+
+        def apply(self, command):
+            self.versions.append(self.version_in_force)
+            return bytes(self.versions)
+
+    async with running(small(cluster_text(1)), Visits) as cluster:
+        assert await cluster.replicas["CA"].propose(b"visit") == bytes([2])
 
 
 class Shop(epaxos.SqliteMachine, epaxos.VersionedMachine):
