@@ -6,6 +6,7 @@ ep  u64 SCC                                             the `Base` of a pulled c
 ep  u64 SCC | u8 lane | u64 slot                        a pulled batch, empty for a NOP
 eq  u32 epoch                                           u64 series, whose staged segments reach the Stop
 eq  u32 epoch | u64 series | u32 segment | u32 i        a piece of a staged segment
+er  u64 member | u64 incarnation | u64 number           u32 checksum of the results that a restored batch has had
 
 Each epoch's protocol has its own prefix, since instance ids start over. An *SCC* is a group of commands that execute
 together. A replica that did not decide it *pulls* it from a peer. A voter *stages* what it pulls on disk until it has
@@ -15,9 +16,10 @@ the *Stop*, the command that ends the epoch: if its source dies before then, the
 from __future__ import annotations
 
 from collections.abc import Iterator
+from struct import pack
 from typing import Final
 
-from epaxos.ids import InstanceId
+from epaxos.ids import BatchNumber, InstanceId
 from epaxos.protocols.interface import LogView
 from epaxos.storage.damage import SpoiledRecord
 
@@ -44,6 +46,11 @@ def pulled_key(scc: int, id_: InstanceId | None = None) -> bytes:
 def pulled_scc(key: bytes) -> int | None:
     """Return the SCC of a pulled batch or base, or None for any other key."""
     return int.from_bytes(key[2:10], "big") if key.startswith(b"ep") else None
+
+
+def restored_key(name: BatchNumber) -> bytes:
+    """Return the key of the checksum that a backup has for a batch. It is deleted once the batch has run."""
+    return b"er" + pack(">3Q", *name)
 
 
 def protocol_prefix(epoch: int) -> bytes:

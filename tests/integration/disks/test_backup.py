@@ -91,9 +91,11 @@ async def test_a_backup_reads_no_compacted_command_wherever_compaction_meets_it(
     """Such a read would find no record, and have a healthy disk repaired."""
     monkeypatch.setattr(export, "SCAN_SCCS", 2)
     sccs = ["a", "bc", "d", "ef", "g"]
-    whole = [(number, id_) for number, scc in enumerate(sccs, 1) for id_ in scc]
+    whole = [(number, id_, {}) for number, scc in enumerate(sccs, 1) for id_ in scc]
     for given, gone in itertools.product(range(len(whole)), range(len(sccs) + 1)):
-        log = SimpleNamespace(compacted=SimpleNamespace(sccs=0), sccs_from=lambda first: iter(sccs[first - 1 :]))
+        log = SimpleNamespace(
+            compacted=SimpleNamespace(sccs=0), sccs_from=lambda first: ((scc, {}) for scc in sccs[first - 1 :])
+        )
         ids = export.executed_ids(log, 0, len(sccs))
         found = list(itertools.islice(ids, given))
         log.compacted.sccs = gone
@@ -187,8 +189,8 @@ async def test_a_log_of_lone_commands_is_read_in_few_scans(autojump_clock, clust
     ca, commands = cluster.replicas["CA"], [b"%d" % number for number in range(20)]
     for command in commands:
         await ca.propose(command, writes=[b"k"])
-    scans, sccs = [], ExecutedLog.sccs
-    monkeypatch.setattr(ExecutedLog, "sccs", lambda log, first: scans.append(first) or sccs(log, first))
+    scans, records = [], ExecutedLog.records
+    monkeypatch.setattr(ExecutedLog, "records", lambda log, first: scans.append(first) or records(log, first))
     monkeypatch.setattr(export, "SCAN_SCCS", 8)
     await ca.backup(tmp_path / "file")
     assert scans == [1, 9, 17]

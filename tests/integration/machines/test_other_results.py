@@ -4,11 +4,13 @@ import itertools
 import json
 import pickle
 import re
+from dataclasses import replace
 
 import pytest
 import trio
 
 import epaxos
+from tests.support.backups import configure as configure, opened
 from tests.support.cluster import running, small, until
 from tests.support.members import reset, wipe
 from tests.support.tills import Till
@@ -235,3 +237,45 @@ async def test_new_member_ends_the_doubt_of_a_machine_without_save(autojump_cloc
         await cluster.replicas["CA"].replace_member("IR")
         await until(lambda: "IR" in cluster.replicas and in_doubt(cluster) == ["VA"])
         assert await pay(cluster) == b"20"
+
+
+async def restored(config, machine, source="backup", *, skips=False):
+    """Pay ann twice, and restore a backup of that into `new`. Return the configuration and the id of the first."""
+    async with opened(config, "CA", "old", machine) as replica:
+        if machine is Ledger:
+            await replica.propose(b"bob")
+            await replica.snapshot(fresh=True)
+        await replica.propose(b"ann", retry_s=60)
+        await replica.propose(b"ann")
+        first, _ = [each.id async for each in replica.log(follow=False) if each.payload == b"ann"]
+        await replica.backup("backup")
+    if source == "recover":
+        epaxos.recover(["old/CA"], "backup", force=True)
+    report = epaxos.restore("backup", config, "CA", data="new/CA", skip=[first] * skips, force=True)
+    return replace(config, cluster_id=report["cluster_id"]), first
+
+
+async def balance(config, machine):
+    async with opened(config, "CA", "new", machine) as replica:
+        return await replica.read(lambda ledger: ledger.balances["ann"])
+
+
+@pytest.mark.parametrize(("machine", "source"), [(Unsaved, "backup"), (Ledger, "backup"), (Ledger, "recover")])
+async def test_restore_refuses_other_results_and_previous_code_starts(configure, machine, source):
+    config, first = await restored(configure(1), machine, source)
+    with pytest.raises(epaxos.MachineError, match=f"other results .*{first}"):
+        await balance(config, booking(machine, itertools.repeat(9)))
+    assert await balance(config, machine) == 20
+
+
+async def test_restore_runs_changed_code_once_that_is_intended(configure, monkeypatch):
+    config, _ = await restored(configure(1), Ledger)
+    with pytest.raises(epaxos.MachineError) as refused:
+        await balance(config, nine := booking(Ledger, itertools.repeat(9)))
+    accept(monkeypatch, str(refused.value))
+    assert await balance(config, nine) == 18
+
+
+async def test_restore_lets_a_skip_change_later_results(configure):
+    config, _ = await restored(configure(1), Ledger, skips=True)
+    assert await balance(config, Ledger) == 10
