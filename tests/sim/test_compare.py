@@ -34,11 +34,11 @@ def test_without_conflicts_epaxos_is_near_the_optimum_and_raft_near_its_bound() 
 
 
 def test_the_same_seed_gives_the_same_figures_in_any_process() -> None:
-    words = ["compare", "--backend", "virtual", "--conflicts", "25", "--leaders", "none", "--seconds", "3", "--json"]
-    first, second = (json.loads(CliRunner().invoke(bench, words + more).stdout) for more in ([], ["--jobs", "2"]))
+    words = "compare --backend virtual --protocols classic,epaxos --conflicts 25 --seconds 3 --json"
+    first, second = (json.loads(CliRunner().invoke(bench, words + more).stdout) for more in ("", " --jobs 2"))
     assert first["cells"] == second["cells"]
     assert first["format"] == 2 and first["backend"] == "virtual"
-    (cell,) = first["cells"]
+    cell, _ = first["cells"]  # scheduled batches seldom form a cycle, so the first cell is the one to show them
     assert cell["groups"]["p50"] == 1 and cell["groups"]["max"] > 1, "commands on the hot key wait for one another"
     assert cell["sites"]["CA"]["answered"] == 80 and 0 < cell["mean_fast_share"] < 1
 
