@@ -17,7 +17,7 @@ from tests.support.releases import module_of
 
 PROGRAM = r'''
 """Syntax whose tree has changed between versions of Python, and each kind of type."""
-import dataclasses, enum, logging, typing
+import dataclasses, enum, logging, pathlib, typing
 from decimal import Decimal
 from math import floor as down
 import epaxos, pydantic
@@ -37,6 +37,11 @@ class Seat(typing.NamedTuple):
 
 class Note(pydantic.BaseModel):
     text: str = pydantic.Field("", max_length=9)
+    more: pydantic.JsonValue = None
+
+class Folder(pathlib.PurePosixPath): ...
+
+Row = dataclasses.make_dataclass("Row", ["cell", ("lock", typing.ContextManager[int])])
 
 @dataclasses.dataclass(order=True)
 class Order:
@@ -46,7 +51,7 @@ class Order:
 
     async def unused(self): ...
 
-class Shop(epaxos.Replicated, transient=["cache"]):
+class Shop(epaxos.Replicated, transient=["cache"], converters={Folder: (str, Folder)}):
     notes: dict[int, Note]
 
     def __init__(self, first=0, /, *more, step=1, **rest):
@@ -90,9 +95,9 @@ PACKAGE = {
 }
 """A registry that another module fills."""
 PINNED = {
-    "label": "2+07b588f8.8f0c653f(0)",
-    "sort": "1+07b588f8.ce5373ea()",
-    "visits.add": "1+07b588f8.00000000()",
+    "label": "2+0ee9f8b1.0a5cef98(0)",
+    "sort": "1+0ee9f8b1.3eef09aa()",
+    "visits.add": "1+0ee9f8b1.00000000()",
     "run": "11dde4b7",
     "registry": "004feb14",
 }

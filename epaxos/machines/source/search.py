@@ -79,6 +79,18 @@ class _Scope:
                 if is_special or (decorators - _PLAIN_DECORATORS and not decorators & _MARKS):
                     yield node
 
+    def drop_defaults(self, fields: Collection[str]) -> Iterator[ast.AST]:
+        """Let the names of these fields stand for their annotations alone, and yield those.
+
+        `order.site` reads an instance. So it must not count the default of `Settings.site`, which each site may edit.
+        A default still counts with its class.
+        """
+        for nodes in (self.names.get(name, []) for name in fields):
+            for at, node in enumerate(nodes):
+                if isinstance(node, ast.AnnAssign):
+                    nodes[at] = ast.AnnAssign(node.target, node.annotation, None, node.simple)
+                    yield nodes[at]
+
     def seen_by(self, statement: ast.AST) -> Iterator[_Scope]:
         """Yield the scopes in which a statement of this one finds its names. A method does not see its class."""
         scope: _Scope | None = self
@@ -106,6 +118,8 @@ class Source:
         kinds = dict.fromkeys(base for kind in records for base in kind.__mro__)
         self.records = [scope for kind in kinds for program in homes for scope in self._classes(program, kind)]
         self._initial: list[tuple[_Scope, ast.AST]] = []
+        self.annotations: set[str] = set()
+        """The digests of the annotations of all fields. They count in each hash, but what they name does not."""
 
     def module(self, program: Program, name: str) -> _Scope | None:
         """Return the scope of a module, or None if it is not of the program."""
@@ -179,7 +193,12 @@ class Source:
     def add_types(self, kinds: Collection[type]) -> None:
         """Let each hash cover the fields of types that the state may hold, since a copy runs their validators."""
         for program in self._homes.values():
-            self._initial += [each for kind in kinds for each in self._defining(program, kind)]
+            self._initial += [each for kind in kinds for base in kind.__mro__ for each in self._defining(program, base)]
+
+    def add_fields(self, kind: type, fields: Collection[str]) -> None:
+        """Name the fields of a record that hold plain values, as opposed to descriptors and class variables."""
+        for scope in (each for program in self._homes.values() for each in self._classes(program, kind)):
+            self.annotations.update(self.summary(each).digest for each in scope.drop_defaults(fields))
 
     def hash_of(self, cls: type, name: str) -> str:
         """Return the hash of a method of one of the classes, and of all that it reaches."""
@@ -199,7 +218,7 @@ class _Search:
         self._source = source
         self._left: list[tuple[_Scope, ast.AST]] = []
         self._seen: set[object] = set()
-        self._words: set[str] = set()
+        self._words = set(source.annotations)
         self._attributes: set[tuple[str, str]] = set()
         self._open = dict.fromkeys([*source.machines, *source.records])
         """The classes and modules whose members count as attributes."""

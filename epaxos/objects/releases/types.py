@@ -4,7 +4,9 @@ A type is code too. If only CA knows `Order.note`, `replace(order, note=…)` is
 peers, and no check of the arguments can foresee that.
 
 The log has the hash, so it must be equal in every process, version of Python and release of epaxos. It therefore
-covers declarations, and no bytecode: a function counts by its name.
+covers declarations, and no bytecode: a function counts by its name. It leaves out what Python or pydantic declare,
+and the annotations that no model enforces: each Python evaluates those in its own way, and the hash of the source has
+their text. Only the older hash has both.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ def types_hash(codec: Codec, objects: Mapping[str, Replicated], named: Iterable[
     It has no values of defaults, which may come from the environment: the hash of the source has their text. Only the
     older hash has them, for the attributes and for the types that the hints in `named` lead to.
     """
-    outliner, parts = _Outliner(codec), {}
+    outliner, parts = _Outliner(codec, is_older=named is not None), {}
     for path, each in objects.items():
         options = options_of(type(each))
         kept = {name: item for name, item in vars(each).items() if name not in options.transient}
@@ -71,8 +73,9 @@ def _converted(codec: Codec) -> Iterator[list[str]]:
 class _Outliner:
     """Turns declarations into plain data, and collects the program's types that they mention."""
 
-    def __init__(self, codec: Codec) -> None:
+    def __init__(self, codec: Codec, *, is_older: bool) -> None:
         self._codec = codec
+        self._is_older = is_older
         self._met: set[type] = set()
         self._done: set[type] = set()
 
@@ -81,13 +84,17 @@ class _Outliner:
         found = []
         while new := self._met - self._done:
             self._done |= new
-            found += [self._codec.digest(self.value([*_declarations(kind, with_defaults)])) for kind in new]
+            for kind in new:
+                declared = _declarations(kind, with_defaults=with_defaults, is_older=self._is_older)
+                found.append(self._codec.digest(self.value([*declared])))
         return found
 
     def value(self, value: Any) -> Any:
         """Return the data of a hint, default or constraint. What has no encoding, such as a sentinel, gives None."""
         if (origin := typing.get_origin(value)) and origin is not value:
             arguments = self.value(typing.get_args(value))
+            if getattr(origin, "_name", "") == "ReadOnly" and not self._is_older:  # Python 3.13 strips it
+                return arguments[0]
             is_choice = origin in (typing.Union, types.UnionType, typing.Literal)  # `typing` caches these in any order
             return sorted(map(self._codec.digest, arguments)) if is_choice else [self._name(origin), arguments]
         if isinstance(value, type) or inspect.isroutine(value) or _is_alias(value):
@@ -104,7 +111,7 @@ class _Outliner:
         if isinstance(value, type) and is_of_program(value):
             self._met.update(each for each in self._codec.forms if value in each.__mro__)
             self._met.update([value] if hasattr(value, "__total__") else [])  # a model validates a TypedDict
-        elif _is_alias(value):
+        elif _is_alias(value) and (self._is_older or is_of_program(value)):
             self._met.add(value)
         return str(getattr(value, "__name__", ""))
 
@@ -128,7 +135,11 @@ def _constraints(value: Any) -> Iterable[tuple[str, Any]]:
     return [(name, getattr(value, name, None)) for name in names]
 
 
-def _declarations(kind: Any, with_defaults: bool) -> Iterator[Any]:
+def _has_own_constructor(kind: type) -> bool:
+    return any(is_of_program(base) and vars(base).keys() & {"__new__", "__init__"} for base in kind.__mro__)
+
+
+def _declarations(kind: Any, *, with_defaults: bool, is_older: bool) -> Iterator[Any]:
     """Yield what a type declares. Present names and their order count, since a call may pass either as data."""
     if _is_alias(kind):
         with suppress(NameError):  # only a type checker may know its names
@@ -144,13 +155,14 @@ def _declarations(kind: Any, with_defaults: bool) -> Iterator[Any]:
         yield sorted(each for each in kind.model_config.items() if each[0] == "extra" or isinstance(each[1], int))
         yield list(kind.__pydantic_decorators__.computed_fields)
         fields += (kind.model_fields | kind.__private_attributes__).items()
-    elif not hasattr(kind, "__total__"):
+    elif not hasattr(kind, "__total__") and (is_older or _has_own_constructor(kind)):
         with suppress(TypeError, ValueError):  # a class that is written in C may have no signature
             fields += signature_of(kind).parameters.items()
     if dataclasses.is_dataclass(kind):
         yield [getattr(kind.__dataclass_params__, each) for each in ("eq", "order", "frozen")]  # type: ignore[union-attr]
         fields += [(each.name, each) for each in dataclasses.fields(kind)]
-    yield list(hints_of(kind).items())
+    if is_older or is_model(kind) or hasattr(kind, "__total__"):
+        yield list(hints_of(kind).items())
     for name, field in fields:
         defaults = [getattr(field, each, None) for each in ("default", "default_factory")]
         yield name, [getattr(field, each, None) for each in _OF_FIELDS], str(getattr(field, "kind", ""))

@@ -187,6 +187,7 @@ ORDER = "@dataclasses.dataclass\nclass Order:\n net: int\n "
 MODEL = "class Order(pydantic.BaseModel, validate_assignment=True):\n net: int\n "
 GROSS = ORDER + "@property\n def gross(self): return EDIT"
 HANDLERS = "HANDLERS = {}\ndef handler(method): HANDLERS[method.__name__] = method"
+SETTINGS = "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT\n "
 PLUGINS = "class Plain(Rule): pass\nclass Vip(Plain):\n def fee(self): return EDIT"
 UNNAMED = {
     "computed field": ("order.model_dump()", MODEL + "@pydantic.computed_field\n def gross(self) -> int: return EDIT"),
@@ -202,6 +203,18 @@ UNNAMED = {
         "self.state[0].model_validate(order)",
         MODEL + "net: typing.Annotated[int, pydantic.AfterValidator(lambda net: EDIT)]",
         "@epaxos.writes\n    def put(self, order: Order): ...",
+    ),
+    "field of a generic argument": (
+        "self.state[0].model_validate(order)",
+        "T = typing.TypeVar('T')\nclass Page(pydantic.BaseModel, typing.Generic[T]):\n"
+        " item: typing.Annotated[T, pydantic.AfterValidator(lambda item: EDIT)]",
+        "@epaxos.writes\n    def put(self, page: Page[int]): ...",
+    ),
+    "annotation of a field": ("dataclasses.fields(order)", ORDER + "unit: typing.Literal[EDIT]"),
+    "class variable": ("return order.rate", ORDER + "rate: typing.ClassVar[int] = EDIT"),
+    "descriptor of a field": (
+        "order.tax = 1",
+        "class Tax:\n def __set__(self, order, value): order.net = EDIT\n" + ORDER + "tax: int = Tax()",
     ),
     "enum": ("Kind(order)", "class Kind(enum.Enum):\n @classmethod\n def _missing_(cls, value): return EDIT"),
     "callback": ("json.dumps(order, cls=Text)", "class Text(json.JSONEncoder):\n def default(self, o): return EDIT"),
@@ -230,12 +243,14 @@ IDLE = {
     "helper of an enum": ("Kind(order)", "class Kind(str, enum.Enum):\n def label(self): return EDIT"),
     "helper of a subclass": ("Vip()", "class Rule: pass\n" + PLUGINS),
     "other subclass": ("Rule().fee()", "class Rule: pass\n" + PLUGINS),
-    "default of a setting": ("return order['site']", "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT"),
-    "setting that a read returns": (
+    "default of a setting": ("return order.site", SETTINGS),
+    "setting that its class checks": ("pass", SETTINGS + "def __post_init__(self): assert self.site"),
+    "setting that its model checks": (
         "pass",
-        "@dataclasses.dataclass\nclass Settings:\n site: int = EDIT",
-        "@epaxos.reads\n    def get(self) -> Settings: ...",
+        "class Settings(pydantic.BaseModel):\n site: int = pydantic.Field(EDIT)\n"
+        " @pydantic.model_validator(mode='after')\n def check(self): return self.site and self",
     ),
+    "setting that a read returns": ("pass", SETTINGS, "@epaxos.reads\n    def get(self) -> Settings: ..."),
     "decorated read": ("pass", "def timed(f): return f", "@epaxos.reads\n    @timed\n    def get(self): return EDIT"),
     "transient attribute": ("pass", "", "def __post_init__(self): self.cache = EDIT"),
     "print to stderr": ("print(EDIT, file=sys.stderr)",),

@@ -3,7 +3,9 @@
 import subprocess
 import sys
 
+import pydantic
 import pytest
+from typing_extensions import TypeAliasType as Alias
 
 from epaxos.machines.interface import OtherCode
 from epaxos.objects.commands import Header, command_of
@@ -65,6 +67,55 @@ def test_revision_ignores_imports_and_transient_attributes():
     imports = "import attrs", "from http import HTTPStatus\nfrom epaxos import Config\nimport attrs"
     local = "Replicated, ", "Replicated, transient=['at']", "dict(), dict()", "dict(), dict(); self.at = id(self)"
     assert revision(*imports) == revision(*local) == revision()
+
+
+LIKE_AN_UPGRADE = {
+    "default of a generic": (
+        "@dataclasses.dataclass\nclass Settings:\n    lock: Lock",
+        "Lock = contextlib.AbstractContextManager[int]",
+        "Lock = contextlib.AbstractContextManager[int, bool | None]",
+    ),
+    "unknown name in an annotation": (
+        "Row = dataclasses.make_dataclass('Row', [('cell', Cell)])",
+        "Cell = 'only.later.Pythons.find.it'",
+        "Cell = typing.Any",
+    ),
+    "qualifier of a key": (
+        "class Row(extensions.TypedDict):\n    cell: Cell\nclass Sheet(pydantic.BaseModel):\n    row: Row",
+        "Cell = extensions.ReadOnly[int]",
+        "Cell = int",
+    ),
+    "inherited constructor": (
+        "class Folder(pathlib.PurePosixPath): ...\nCONVERTERS[Folder] = str, Folder",
+        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *parts: None)",
+        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *args, **kwargs: None)",
+    ),
+    "alias of pydantic": (
+        "class Sheet(pydantic.BaseModel):\n    cell: Json",
+        "Json = alias_of_pydantic(int)",
+        "Json = alias_of_pydantic(int | str)",
+    ),
+}
+"""A declaration, and what its names mean before and after an upgrade of Python or pydantic."""
+
+
+@pytest.mark.filterwarnings("ignore:.*ReadOnly")
+@pytest.mark.parametrize("case", LIKE_AN_UPGRADE)
+def test_revision_ignores_what_python_or_pydantic_declare(monkeypatch, case):
+    def alias_of_pydantic(value):
+        exec("JsonValue = Alias('JsonValue', value)", names := {"__name__": "pydantic", "value": value, "Alias": Alias})
+        monkeypatch.setitem(vars(pydantic), "JsonValue", names["JsonValue"])
+        return names["JsonValue"]
+
+    def revision_under(meaning):
+        library = module_of("import contextlib, pathlib, typing, typing_extensions as extensions", "library_of_types")
+        vars(library).update(patch=monkeypatch.setattr, alias_of_pydantic=alias_of_pydantic, CONVERTERS={})
+        exec(meaning, vars(library))
+        top = f"from library_of_types import *\n{declaration}\nclass Kind("
+        return revision("class Kind(", top, "Replicated, ", "Replicated, converters=CONVERTERS")
+
+    declaration, before, after = LIKE_AN_UPGRADE[case]
+    assert revision_under(before) == revision_under(after)
 
 
 def test_older_revisions_are_those_that_logs_have():
