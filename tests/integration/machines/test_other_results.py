@@ -10,7 +10,12 @@ import pytest
 import trio
 
 import epaxos
-from tests.support.backups import configure as configure, opened
+from epaxos.backup.file import open_backup
+from epaxos.backup.recover import Recovery
+from epaxos.backup.survivors import Survivor
+from epaxos.engine.epochs.configuration import Configuration
+from epaxos.machines.opaque import checksum_of
+from tests.support.backups import configure as configure, opened, without_threads
 from tests.support.cluster import running, small, until
 from tests.support.members import reset, wipe
 from tests.support.tills import Till
@@ -279,3 +284,60 @@ async def test_restore_runs_changed_code_once_that_is_intended(configure, monkey
 async def test_restore_lets_a_skip_change_later_results(configure):
     config, _ = await restored(configure(1), Ledger, skips=True)
     assert await balance(config, Ledger) == 10
+
+
+def demanded(backup):
+    """Return the balances that a restore of this backup would insist on."""
+    checked = [each for _, each in backup.logged() if each.checksum is not None]
+    return [next(n for n in range(100) if checksum_of(each.batch, [b"%d" % n]) == each.checksum) for each in checked]
+
+
+def recovered(cluster, *names):
+    founding, disks = Configuration.founding("epaxos", cluster.config.names), cluster.disks
+    images = {name: disks[name].image() for name in names}
+    survivors = [Survivor(name, disk.id, disk.incarnation, founding, disk._disk) for name, disk in images.items()]
+    return Recovery(survivors).backup(cluster="", machine="", secret="", created_us=0, cluster_version=12)
+
+
+async def test_recovery_checks_results_that_only_one_survivor_has(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
+        await pay(cluster)
+        await cluster.stop("IR")
+        await pay(cluster)
+        await cluster.stop("CA", "VA")
+        assert demanded(recovered(cluster, "IR", "CA")) == demanded(recovered(cluster, "CA", "IR")) == [10, 20]
+
+
+async def test_recovery_demands_no_result_on_which_survivors_differ(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
+        await pay(cluster, account=b"bob")
+        cluster.machines["VA"].balances["ann"] = 1
+        await pay(cluster)
+        await until(lambda: in_doubt(cluster) == ["VA"])
+        await cluster.stop("CA", "VA", "IR")
+        assert demanded(recovered(cluster, "VA", "CA", "IR")) == [10]
+
+
+async def test_recovery_demands_no_result_of_a_discarded_state(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Ledger) as cluster:
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(1)
+        cluster.machines["VA"].balances["ann"] = 1
+        await pay(cluster, "VA")
+        await cluster.stop("VA")
+        reset(cluster, "VA")
+        await cluster.start("VA")
+        await cluster.ended("VA")  # with a fetched snapshot, before the replay that would correct the result
+        del cluster.failures["VA"]
+        assert demanded(recovered(cluster, "VA")) == []
+
+
+async def test_backup_demands_no_result_of_a_replica_in_doubt(autojump_clock, cluster_text, tmp_path):
+    async with running(small(cluster_text(3)), Unsaved) as cluster:
+        cluster.machines["VA"].balances["ann"] = 1
+        await pay(cluster)
+        await until(lambda: in_doubt(cluster) == ["VA"])
+        with without_threads():
+            await cluster.replicas["VA"].backup(tmp_path / "backup")
+        with open_backup(tmp_path / "backup") as backup:
+            assert demanded(backup) == []
