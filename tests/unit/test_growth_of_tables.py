@@ -16,15 +16,20 @@ from tests.support.kv import batch
 KEYS_A_BATCH = 400
 
 
-@pytest.mark.skipif(not system.IS_LINUX or accel.FORCED_PURE, reason="there is one version")
-def test_no_batch_is_the_first_to_use_many_pages():
+def page_faults(index, kv):
     from resource import RUSAGE_THREAD, getrusage
 
-    index, kv, faults = ConflictIndex(5), Kv(), []
     for slot in range(1, 200):
         writes = batch(*[(Entry(Op.SET, 0, b"%d/%d" % (slot, at), b"v"),) for at in range(KEYS_A_BATCH)])
         before = getrusage(RUSAGE_THREAD).ru_minflt
         index.register(InstanceId(0, slot, 0), writes)
         kv.apply_batch(writes, [KEYS_A_BATCH])
-        faults.append(getrusage(RUSAGE_THREAD).ru_minflt - before)
+        yield getrusage(RUSAGE_THREAD).ru_minflt - before
+
+
+@pytest.mark.skipif(not system.IS_LINUX or accel.FORCED_PURE, reason="there is one version")
+def test_no_batch_is_the_first_to_use_many_pages():
+    """A table grows at the same batch at every replica. The faults of the process's other memory do not repeat."""
+    replicas = [page_faults(ConflictIndex(5), Kv()) for _ in range(3)]
+    faults = list(map(min, *replicas))
     assert max(faults[50:]) < 150
