@@ -70,6 +70,13 @@ class Rollout:
     def _is_restored(self) -> bool:
         return self._roster.newest is not None and self._roster.newest.restored
 
+    @property
+    def _returns_since_s(self) -> float:
+        """A replica whose link has ended since this trio time may be about to connect. Just after a start, any may."""
+        limits = self._roster.file.limits
+        since_s = trio.current_time() - (limits.reconnect_max_ms + limits.handshake_timeout_ms) / 1e3
+        return -math.inf if since_s < self._linking_s else since_s
+
     def _late(self) -> list[str]:
         """Return the members that are not known to run this replica's version, and so hold up the switch.
 
@@ -86,22 +93,24 @@ class Rollout:
           voter restarts with new code. Its read replica still runs the old code, and connects a second later. A new
           cluster does not wait for a voter that has once shown the new version. Otherwise its first commands would wait
           for a voter that has crashed.
+        - The replicas that a peer expects for these reasons. A voter that was down may never have met them.
         """
         roster = self._roster
-        limits = roster.file.limits
         current = [each for each in self._peers if each.has_reported and each.report.machine_version >= self._own]
         is_new = self.is_bootstrapping and roster.has_quorum
         members = [(each.name, each.disk) for each in self._peers if each.is_linked or not is_new]
         names = {disk: name for name, disk in roster.met_since(-math.inf)}
         members += [(names.get(disk, "a learner"), disk) for each in current for disk in each.report.links]
-        since_s = trio.current_time() - (limits.reconnect_max_ms + limits.handshake_timeout_ms) / 1e3
-        met = roster.met_since(-math.inf if since_s < self._linking_s else since_s)
+        expected = () if is_new else (disk for each in current for disk in each.report.expected)
+        members += [(names.get(disk, "a learner"), disk) for disk in expected]
+        since_s = self._returns_since_s
+        met = roster.met_since(since_s)
         known_new = {each.disk for each in roster.others() if is_new and each.report.peer}
         members += [(name, disk) for name, disk in met if disk not in known_new]
         disks = {each.disk for each in (roster.me, *current)}
         late = [name for name, disk in members if disk not in disks]
         listed = {*roster.file.voters} if self._is_restored else set()
-        if since_s < self._linking_s and not is_new:
+        if since_s == -math.inf and not is_new:
             listed |= {*roster.file.names} - {*roster.file.voters}
         late += sorted(listed - {each.name for each in (roster.me, *current)})
         # No name twice: a learner on a new disk has the name of the voter that it replaces.
@@ -113,6 +122,8 @@ class Rollout:
         engine = self._engine
         self._linking_s = math.inf if self._is_restored else min(self._linking_s, trio.current_time())
         me.report = me.report._replace(machine_version=self._own, is_blank=self._own > 1 and self._applied.is_blank)
+        met = self._roster.met_since(self._returns_since_s) if self._is_due else ()
+        me.report = me.report._replace(expected=tuple(disk for _, disk in met))
         if isinstance(self._machine, DescribedMachine):
             me.report = me.report._replace(revision=self._machine.reported_revision())
         # A read replica without the machine can follow the log under any version, so it must not hold up a switch.

@@ -13,7 +13,7 @@ from epaxos.shell.deploys.rollout import LOOK_S
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
-from tests.support.cluster import linked, running, set_world, small, until
+from tests.support.cluster import cut_off, linked, running, set_world, small, until
 from tests.support.health import statuses
 from tests.support.members import start_early, wipe
 
@@ -284,6 +284,28 @@ async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster
             await cluster.start(name)
         await trio.sleep(15)
         assert not cluster.failures and cluster.replicas[name].status()["switch_awaits"] == ["SG"]
+        await cluster.stop("SG")
+        await until(lambda: cluster.replicas["CA"].version_in_force == 2)
+
+
+@pytest.mark.trio
+async def test_switch_awaits_a_returning_read_replica_that_one_voter_has_never_met(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Released) as cluster:
+        await pay(cluster.replicas["CA"])
+        await cluster.stop("IR")
+        cluster.add("SG")
+        cluster.launch("SG", read_replica=True)
+        await until(lambda: "SG" in cluster.replicas)
+        cut_off(cluster, "SG")
+        await cluster.stop("CA")
+        await cluster.stop("VA")
+        cluster._make = Second
+        for name in "CA", "VA", "IR":
+            cluster.launch(name)
+        await trio.sleep(2.5)
+        cluster.network.heal()
+        await trio.sleep(15)
+        assert not cluster.failures and cluster.replicas["IR"].status()["switch_awaits"] == ["SG"]
         await cluster.stop("SG")
         await until(lambda: cluster.replicas["CA"].version_in_force == 2)
 
