@@ -87,24 +87,22 @@ class Rollout:
           cluster is new. A replica cannot tell that alone: at its first start it has run no command, however old its
           cluster is.
         - During a restore, the voters of the cluster file, since only one of them votes so far.
-        - The learners that have a link to any voter.
+        - The learners that have a link to this replica.
         - The replicas that may be about to connect. These are the replicas that have just lost their link. Just after a
           start, they also include every replica that was ever met, or that the cluster file lists. Say that the only
           voter restarts with new code. Its read replica still runs the old code, and connects a second later. A new
           cluster does not wait for a voter that has once shown the new version. Otherwise its first commands would wait
           for a voter that has crashed.
-        - The replicas that a peer expects for these reasons. A voter that was down may never have met them.
+        - The replicas that another voter expects for the last two reasons. This one may never have met them.
         """
         roster = self._roster
         current = [each for each in self._peers if each.has_reported and each.report.machine_version >= self._own]
         is_new = self.is_bootstrapping and roster.has_quorum
         members = [(each.name, each.disk) for each in self._peers if each.is_linked or not is_new]
         names = {disk: name for name, disk in roster.met_since(-math.inf)}
-        members += [(names.get(disk, "a learner"), disk) for each in current for disk in each.report.links]
-        expected = () if is_new else (disk for each in current for disk in each.report.expected)
-        members += [(names.get(disk, "a learner"), disk) for disk in expected]
+        expected = [(names.get(disk, "a learner"), disk) for each in current for disk in each.report.expected]
         since_s = self._returns_since_s
-        met = roster.met_since(since_s)
+        met = [*roster.met_since(since_s), *expected]
         known_new = {each.disk for each in roster.others() if is_new and each.report.peer}
         members += [(name, disk) for name, disk in met if disk not in known_new]
         disks = {each.disk for each in (roster.me, *current)}
@@ -116,14 +114,18 @@ class Rollout:
         # No name twice: a learner on a new disk has the name of the voter that it replaces.
         return list(dict.fromkeys(late))
 
+    def _expected(self) -> tuple[str, ...]:
+        """Return the disks of the replicas that have a link to this one, or may be about to connect."""
+        linked = {each.disk for each in self._peers if each.is_linked}
+        return tuple(sorted(linked.union(disk for _, disk in self._roster.met_since(self._returns_since_s))))
+
     def look(self) -> None:
         """Tell the peers of this replica's code, and propose the switch if it is due."""
         me = self._roster.me
         engine = self._engine
         self._linking_s = math.inf if self._is_restored else min(self._linking_s, trio.current_time())
         me.report = me.report._replace(machine_version=self._own, is_blank=self._own > 1 and self._applied.is_blank)
-        met = self._roster.met_since(self._returns_since_s) if self._is_due else ()
-        me.report = me.report._replace(expected=tuple(disk for _, disk in met))
+        me.report = me.report._replace(expected=self._expected() if self._is_due and engine.lane is not None else ())
         if isinstance(self._machine, DescribedMachine):
             me.report = me.report._replace(revision=self._machine.reported_revision())
         # A read replica without the machine can follow the log under any version, so it must not hold up a switch.

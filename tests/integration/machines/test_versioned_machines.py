@@ -289,8 +289,11 @@ async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster
 
 
 @pytest.mark.trio
-async def test_switch_awaits_a_returning_read_replica_that_one_voter_has_never_met(autojump_clock, cluster_text):
-    async with running(small(cluster_text(3)), Released) as cluster:
+@pytest.mark.parametrize("phase_s", [0.1, 0.6])
+async def test_switch_awaits_a_returning_read_replica_that_one_voter_has_never_met(
+    autojump_clock, cluster_text, phase_s
+):
+    async with running(small(cluster_text(3), log_bytes=1 << 20), Released) as cluster:
         await pay(cluster.replicas["CA"])
         await cluster.stop("IR")
         cluster.add("SG")
@@ -304,8 +307,14 @@ async def test_switch_awaits_a_returning_read_replica_that_one_voter_has_never_m
             cluster.launch(name)
         await trio.sleep(2.5)
         cluster.network.heal()
+        cluster.network.cut("IR", "SG")
+        await trio.sleep(15 + phase_s)
+        await cluster.stop("SG")
+        await trio.sleep(2)
+        cluster._make = Released
+        cluster.launch("SG", read_replica=True)
         await trio.sleep(15)
-        assert not cluster.failures and cluster.replicas["IR"].status()["switch_awaits"] == ["SG"]
+        assert not cluster.failures and cluster.replicas["IR"].status()["switch_awaits"] == ["a learner"]
         await cluster.stop("SG")
         await until(lambda: cluster.replicas["CA"].version_in_force == 2)
 
