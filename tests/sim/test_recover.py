@@ -128,7 +128,8 @@ class DoomedLog(Doomed):
 
     def check(self, nodes):
         survivors = [self.survivor(node) for node in nodes]
-        if not any(map(recover._is_plain_log, survivors)) or all(node.me >= self.founding.n for node in nodes):
+        is_plain_log = any(recover._is_marked(each, recover.IS_PLAIN_LOG) for each in survivors)
+        if not is_plain_log or all(node.me >= self.founding.n for node in nodes):
             return
         recovery = recover.Recovery(survivors)
         backup = recovery.backup(cluster="", machine="", secret="", created_us=0, cluster_version=7)

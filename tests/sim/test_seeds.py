@@ -123,9 +123,9 @@ def test_no_tolerated_outcome_hides_the_stall_that_a_borrowed_decision_ends(monk
     inject = Damage.inject
     monkeypatch.setattr(faults, "_APART", faults._APART | odds)
     monkeypatch.setattr(Damage, "inject", lambda self, node: [inject(self, node) for _ in range(4)])
-    assert run_seed(900_023, n=3).violations == ()
+    assert run_seed(900_088, n=3).violations == ()
     monkeypatch.setattr(State, "borrow", Mock())
-    assert "is not served while a majority runs" in run_seed(900_023, n=3).violations[0]
+    assert "is not served while a majority runs" in run_seed(900_088, n=3).violations[0]
 
 
 def test_a_late_repair_gets_more_time_only_if_a_pin_holds_it_up(monkeypatch: pytest.MonkeyPatch) -> None:

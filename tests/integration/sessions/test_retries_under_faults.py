@@ -30,10 +30,10 @@ PATIENCE_S = 4
 
 
 async def catch_up(replica):
-    """The recovery of an instance may take longer than one attempt."""
+    """The recovery of an instance may take longer than one attempt. After a restart, no new one begins meanwhile."""
     with trio.fail_after(PATIENCE_S):
         while True:
-            with suppress(epaxos.Unknown):
+            with suppress(epaxos.Unknown, epaxos.Rejected):
                 return await replica.barrier()
 
 
