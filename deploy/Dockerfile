@@ -1,6 +1,6 @@
 # From the root of the checkout: docker build -f deploy/Dockerfile -t epaxos .
 
-FROM python:3.14-bookworm AS build
+FROM python:3.15-bookworm AS build
 WORKDIR /src
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY bench bench
@@ -13,7 +13,7 @@ RUN python -m venv /opt/epaxos \
     && /opt/epaxos/bin/pip install --no-cache-dir . \
     && /opt/epaxos/bin/python -P tests/compiled.py
 
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 # For `epaxos topology`, which emulates regions.
 RUN apt-get update && apt-get install -y --no-install-recommends iproute2 && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/epaxos /opt/epaxos

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import importlib
 import os
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 FORCED_PURE: Final = os.environ.get("EPAXOS_PURE", "") not in ("", "0")
 
 _chosen: dict[str, str] = {}
 
-T = TypeVar("T")
 
-
-def choose(module: str, name: str, pure: T) -> T:
+def choose[T](module: str, name: str, pure: T) -> T:
     """Return `name` from the compiled module `epaxos._ext.<module>` if there is one, else `pure`."""
     compiled: Any = None
     if not FORCED_PURE:
@@ -49,7 +47,7 @@ def in_words() -> str:
     }[summary()]
 
 
-def py_quick(cls: type[T]) -> type[T]:
+def py_quick[T](cls: type[T]) -> type[T]:
     """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled version makes it cheaper."""
     return cls
 

@@ -7,14 +7,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import redis
 
 AGAIN = ("BUSY", "NOQUORUM", "UNKNOWN", "REJECTED closed", "REJECTED deadline")
 """Errors after which another copy of a command may succeed, at the next replica too."""
-
-T = TypeVar("T")
 
 
 class Session:
@@ -35,13 +33,13 @@ class Session:
         copy = ("EPAXOS CALL", self._handle, self._number, self._number - 1, *words)
         return self.somewhere(lambda kv: kv.execute_command(*copy))
 
-    def somewhere(self, ask: Callable[[redis.Redis], T]) -> T:
+    def somewhere[T](self, ask: Callable[[redis.Redis], T]) -> T:
         """Return what `ask` returns at the first replica that serves. It may be called again after it took effect."""
         end_s = time.monotonic() + self._patience_s
         while True:
             try:
                 return ask(self._replicas[0])
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 if time.monotonic() > end_s:
                     raise
             except redis.ResponseError as error:

@@ -51,7 +51,7 @@ class Ledger(epaxos.VersionedMachine):
     def apply(self, command: bytes) -> bytes:
         try:
             words = json.loads(command)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             words = None
         match words:
             case ["pay", str(account), int(amount), str(request), int() | None as expected, str(site)]:

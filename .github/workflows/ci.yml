@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container:
-      image: python:3.11-bookworm # .ci/install takes Debian's packages
+      image: python:3.15-bookworm # .ci/install takes Debian's packages
       options: --init --tmpfs /dev/shm:exec,size=2g
     steps:
       - uses: actions/checkout@v7
@@ -64,7 +64,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.level == 'night' && 360 || 60 }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # The tests create network namespaces and mount file systems.
       options: --privileged --init --tmpfs /dev/shm:exec,size=2g
     steps:
@@ -74,7 +74,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v7
         with:
-          node-version: 22
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/install base
@@ -103,7 +103,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Build the sdist, and the wheel from it
         run: |
           python -m pip install build
@@ -134,7 +134,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install . pytest
       - name: Test the installed package, not the checkout
         working-directory: tests/platforms
@@ -150,7 +150,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make compiled test
 
   wheels:

@@ -250,7 +250,7 @@ class LocalCluster:
         """True if the replica answers and `holds` accepts its status."""
         try:
             return holds(name, await self.status(name))
-        except (OSError, ConnectionLost, ErrorReply):
+        except OSError, ConnectionLost, ErrorReply:
             return False
 
     @property

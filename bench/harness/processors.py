@@ -28,7 +28,7 @@ def spent() -> Spent | None:
     """Return the time up to now, or None if the kernel does not tell."""
     try:
         ticks = [int(word) for word in _STAT.read_text().partition("\n")[0].split()[1:]][:_COUNTED]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     idle = sum(ticks[each] for each in _IDLE)
     return Spent(sum(ticks) - idle, sum(ticks))
@@ -61,7 +61,7 @@ def main_thread(pid: int) -> MainThread:
     """Return the times up to now. They are 0 if the kernel does not tell."""
     try:
         ran_ns, queued_ns, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text(encoding="ascii").split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return MainThread()
     return MainThread(ran_ns / 1e9, queued_ns / 1e9)
 

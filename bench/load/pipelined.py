@@ -149,7 +149,7 @@ class Pipelines:
         data, taken = pipeline.unsent + data, 0
         try:
             taken = pipeline.socket.send(data)
-        except (BlockingIOError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantWriteError:
             pass
         except OSError as error:
             self._close(pipeline, wire, f"connection lost: {error.strerror or error}")
@@ -164,7 +164,7 @@ class Pipelines:
                 raise ConnectionError("closed by the replica")
             pipeline.reader.feed(data)
             replies = list(iter(pipeline.reader.gets, False))
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return
         except (OSError, hiredis.ProtocolError) as error:
             self._close(pipeline, wire, f"connection lost: {error}")

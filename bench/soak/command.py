@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -22,8 +22,6 @@ from epaxos.terminal.amount import POSITIVE, Amount
 from epaxos.terminal.tables import ABSENT, Column, render
 from epaxos.testing.history import OPERATIONS_MAX
 from epaxos.topology.options import choose
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 SITES_MIN: Final = 3
 _ANY_CLUSTER: Final = 'cluster = "soak"\nreplica = [{name = "A", peer = "127.0.0.1:0", client = "127.0.0.1:0"}]'
@@ -106,7 +104,9 @@ def _limits(overrides: tuple[str, ...]) -> dict[str, int]:
     return {name: value for name, value in asdict(limits).items() if value != getattr(defaults, name)}
 
 
-def number_option(flag: str, name: str, default: float, text: str, kind: Amount = POSITIVE) -> Callable[[F], F]:
+def number_option[F: Callable[..., Any]](
+    flag: str, name: str, default: float, text: str, kind: Amount = POSITIVE
+) -> Callable[[F], F]:
     """Return an option that takes a number."""
     return click.option(flag, name, default=default, show_default=True, type=kind, help=text)
 

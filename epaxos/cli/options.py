@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 import click
 from click.core import ParameterSource
@@ -16,7 +16,6 @@ from epaxos.config import Config
 from epaxos.config.endpoints import of_endpoints
 
 ENDPOINTS: Final = "EPAXOS_ENDPOINTS"
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def config_with(
@@ -113,6 +112,6 @@ _endpoint_option = click.option(
 )
 
 
-def client_options(command: F) -> F:
+def client_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options of a command that connects, which `config_with` reads."""
     return config_option(_endpoint_option(set_option(_user_option(command))))

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from copy import copy
-from typing import Generic, TypeVar
 
 import trio
 
 from epaxos.errors import EpaxosError, Rejected
 
-T = TypeVar("T")
 Spawn = Callable[[Callable[[], Awaitable[None]]], object]
 """Runs a function in a new task."""
 
 
-class Attempt(Generic[T]):
+class Attempt[T]:
     """Calls `make` in a task of its own, one call at a time, and gives the result to all tasks that have waited.
 
     The call goes on when its callers are cancelled. Say that the nearest replica is frozen, so that connecting to the
@@ -65,7 +63,7 @@ class Attempt(Generic[T]):
                 await self.wait_ended()
 
 
-class _Run(Generic[T]):
+class _Run[T]:
     """One call of the function of an `Attempt`."""
 
     value: T

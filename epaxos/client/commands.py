@@ -8,17 +8,15 @@ from __future__ import annotations
 import abc
 import math
 from collections.abc import Mapping
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, overload
 
 from epaxos.client.link import Word
 from epaxos.errors import ProtocolError
 
 Key = str | bytes
-T = TypeVar("T")
-K = TypeVar("K", str, bytes)
 
 
-class Stale(NamedTuple, Generic[T]):
+class Stale[T](NamedTuple):
     """The result of a stale read, with a bound on its age."""
 
     value: T
@@ -26,7 +24,7 @@ class Stale(NamedTuple, Generic[T]):
     """The value may lack writes of the last `age_ms` milliseconds before the call. None if that is unknown."""
 
 
-def expect(kind: type[T], reply: object) -> T:
+def expect[T](kind: type[T], reply: object) -> T:
     """Return a reply of this type. Raises ProtocolError for another one."""
     if not isinstance(reply, kind):
         raise ProtocolError(f"a reply of type {type(reply).__name__} where {kind.__name__} was expected")
@@ -187,7 +185,7 @@ class Commands(abc.ABC):
         """Return the values of these keys, read atomically."""
         return [_expect_value(value) for value in expect(list, await self.execute("MGET", *keys))]
 
-    async def mset(self, values: Mapping[K, Word]) -> None:
+    async def mset[K: (str, bytes)](self, values: Mapping[K, Word]) -> None:
         """Set the values of all these keys atomically."""
         words = [word for pair in values.items() for word in pair]
         expect(bytes, await self.execute("MSET", *words))

@@ -228,5 +228,5 @@ class Shortcut(Bridge[Client]):
             async with underlying(stream) as plain:  # closing `stream` would end its TLS
                 assert isinstance(plain, trio.SocketStream)
                 self._free.append(_Connection(plain, stream.cipher if isinstance(stream, TlsStream) else None, beside))
-        except (EpaxosError, OSError):
+        except EpaxosError, OSError:
             self._back_off()

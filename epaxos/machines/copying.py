@@ -6,9 +6,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _DICTS: Final = frozenset({dict, defaultdict, Counter, OrderedDict})
 _FLAT: Final = frozenset({set, bytearray})
@@ -16,7 +14,7 @@ _FLAT: Final = frozenset({set, bytearray})
 _CONTAINERS: Final[frozenset[type]] = _DICTS | _FLAT | {list, deque, tuple}
 
 
-def detached(value: T) -> T:
+def detached[T](value: T) -> T:
     """Return a value with copies of its built-in containers, at any depth. Every other object keeps its identity."""
     return _Copier().copy(value) if type(value) in _CONTAINERS else value
 
@@ -29,7 +27,7 @@ class _Copier:
         self._shallow: list[Any] = []
         """The copies that may still hold containers of the state."""
 
-    def copy(self, value: T) -> T:
+    def copy[T](self, value: T) -> T:
         result: T = self._copy_of(value)
         while self._shallow:
             copy = self._shallow.pop()

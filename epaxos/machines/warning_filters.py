@@ -9,9 +9,8 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from threading import get_ident
-from typing import Final, TypeVar
+from typing import Final
 
-T = TypeVar("T")
 _WRITING: Final[list[int]] = []
 """The threads that are within `without_raising_warnings`."""
 
@@ -25,7 +24,7 @@ class _InAWrite(Warning, metaclass=_ByThread):
     """As the category of a filter, it matches every warning of a thread that runs a write."""
 
 
-def without_raising_warnings(function: Callable[..., T], *arguments: object) -> T:
+def without_raising_warnings[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function. If any filter turns warnings into errors, the function's warnings are shown instead."""
     for action, _, category, _, _ in warnings.filters:
         if category is _InAWrite:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import weakref
 from contextlib import suppress
-from typing import Final, Protocol as Interface, TypeVar
+from typing import Final, Protocol as Interface
 
 from epaxos.runtime import system
 
@@ -18,11 +18,10 @@ class _Socket(Interface):
     def fileno(self) -> int: ...
 
 
-_S = TypeVar("_S", bound=_Socket)
 _SOCKETS: Final[weakref.WeakSet[_Socket]] = weakref.WeakSet()
 
 
-def not_inherited(socket: _S) -> _S:
+def not_inherited[S: _Socket](socket: S) -> S:
     """Return a socket, which no forked child will keep."""
     _SOCKETS.add(socket)
     return socket

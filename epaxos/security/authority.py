@@ -208,7 +208,7 @@ class Authority:
             key = serialization.load_pem_private_key(read(self.key_path), None)
         except TypeError:
             raise ConfigError(f"{self.key_path} is encrypted. Store it without a passphrase") from None
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, _CaKey):
             raise ConfigError(f"{self.key_path} holds no EC, RSA or EdDSA key in PEM format")
@@ -319,7 +319,7 @@ def _host(text: str) -> x509.GeneralName:
 def _has_signed(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

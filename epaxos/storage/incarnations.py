@@ -103,7 +103,7 @@ def _can_be_opened(path: Path) -> bool:
     try:
         check_length(path)
         lmdb.open(os.fsencode(path), readonly=True, lock=False).close()
-    except (StorageError, lmdb.Error):
+    except StorageError, lmdb.Error:
         return False
     return True
 

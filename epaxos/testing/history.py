@@ -106,7 +106,7 @@ class History:
         self.entries.append(entry)
         try:
             yield entry
-        except (Rejected, ResponseError):
+        except Rejected, ResponseError:
             entry.rejected()
             raise
         except BaseException:
@@ -126,7 +126,7 @@ class History:
         try:
             with self.recording(client, action) as entry:
                 entry.done(await execute(*action.words))
-        except (Rejected, ResponseError, Unknown):
+        except Rejected, ResponseError, Unknown:
             pass
         return entry.outcome
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from random import Random
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from epaxos.objects.commands import SEED_BYTES, Header
 from epaxos.objects.decided import RUNNING, Decided, KeyClock
@@ -22,8 +22,6 @@ from epaxos.objects.schema import schema_of
 from epaxos.objects.values import encoder_of
 from epaxos.testing.checkers.objects import Recorded, SortingMachine, record, reversed_order
 from epaxos.testing.machines import COUNT, SHOWN_BYTES, MachineFault, MachineReport, Make, apply, check_machine, save
-
-T = TypeVar("T", bound=Replicated)
 
 _BYTES: Final = re.compile(r"""(b'\\x8[12](?:[^'\\]|\\.)*'|b"\\x8[12](?:[^"\\]|\\.)*")(?: and \d+ bytes more)?""")
 """The `repr` of a command or a reply with one call."""
@@ -156,7 +154,7 @@ def as_call(now: datetime, *, seed: int = 0) -> Iterator[None]:
         RUNNING.reset(token)
 
 
-def check_replicated(
+def check_replicated[T: Replicated](
     cls: Callable[[], T],
     calls: Callable[[T, Random], object],
     *,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
@@ -20,9 +20,6 @@ from epaxos.runtime.bridge import Bridge
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
-
-H = TypeVar("H")
-R = TypeVar("R")
 
 WITHIN_S = 120.0
 """The longest wait for a replica to begin, and for a new cluster to serve."""
@@ -57,7 +54,7 @@ def cluster(
             yield running
             nursery.cancel_scope.cancel()
 
-    def across(bridge: Bridge[_Sites], handle: Callable[[Replica, Bridge[Any]], H], run: Callable[..., R]) -> Any:
+    def across[H, R](bridge: Bridge[_Sites], handle: Callable[[Replica, Bridge[Any]], H], run: Callable[..., R]) -> Any:
         return Cluster(bridge.opened.result(), lambda replica: handle(replica, bridge), run)
 
     return Opening(
@@ -77,7 +74,7 @@ def _config(sites: Iterable[str], protocol: str, limits: Mapping[str, Any]) -> C
     return replace(Config.parse(text), limits=LimitsConfig(**limits))
 
 
-class Cluster(Generic[H, R]):
+class Cluster[H, R]:
     """The handle of `cluster`. Under asyncio and trio its methods are awaited. A wrong name raises ConfigError."""
 
     def __init__(self, sites: _Sites, handle: Callable[[Replica], H], run: Callable[..., R]) -> None:

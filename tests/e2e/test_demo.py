@@ -63,7 +63,7 @@ def replicas(directory: Path) -> list[int]:
     for entry in Path("/proc").iterdir():
         try:
             words = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # ended while we looked
         if b"replica" in words and any(str(directory).encode() in word for word in words):
             found.append(int(entry.name))

@@ -46,7 +46,7 @@ async def succeeds(call: Awaitable[object]) -> bool:
     """Return whether a call gets a result."""
     try:
         await call
-    except (epaxos.Rejected, epaxos.Unknown):
+    except epaxos.Rejected, epaxos.Unknown:
         return False
     return True
 

@@ -20,7 +20,7 @@ async def takes_writes(cluster: Cluster) -> list[str]:
     for name in cluster.replicas:
         try:
             await put(cluster, name)
-        except (epaxos.Rejected, epaxos.Unknown):
+        except epaxos.Rejected, epaxos.Unknown:
             continue
         found.append(name)
     return sorted(found)

@@ -30,8 +30,7 @@ for _ in range(2):  # beyond the reserve, back to the system, and again
     assert list(map(int, values)) == list(range(250_000))
     del values
 left, reserved = pages(marked()) - pages(before), pages(after) - pages(before)
-if sys.version_info >= (3, 15):  # it asks for huge pages for its own arenas too
-    left &= reserved
+left &= reserved  # Python asks for huge pages for its own arenas too
 print(4 * len(reserved), 4 * len(left))
 """
 

@@ -81,7 +81,6 @@ def at_instruction(number, action):
         return trace
 
     before = sys.gettrace()
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 reports instructions only if this comes first
     sys.settrace(trace)
     try:
         yield hit

@@ -93,6 +93,6 @@ def router_pid(state: State) -> int | None:
     pid = written[0]
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return pid if _ROUTER.encode() in words and state.name.encode() in words else None

@@ -20,7 +20,8 @@ from epaxos.kv import replies
 from epaxos.kv.keyspace.budget import FRAME_BYTES, Budget
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import SortedSet
-from epaxos.kv.keyspace.store import C, Refusal, Set, Store, String, refuse
+from epaxos.kv.keyspace.store import Container, Hash, List, Refusal, Set, Store, String, refuse
+from epaxos.kv.keyspace.stream import Stream
 
 TYPED: Final = OPTION_4
 """The reply may use types that only RESP3 has, because the client speaks it."""
@@ -115,12 +116,12 @@ class Call(NamedTuple):
         """As `bulk`, for a set."""
         return replies.members(list(self.budget.reply(values)), 3 if self.typed else 2)
 
-    def value(self, kind: type[C]) -> C:
+    def value[C: (Hash, Set, List, SortedSet, Stream)](self, kind: type[C]) -> C:
         """Return the value of the key to look at, or an empty one. Raises Refusal for another type."""
         value = self.store.get(self.key, kind)
         return kind() if value is None else value
 
-    def change(self, kind: type[C]) -> C:
+    def change[C: (Hash, Set, List, SortedSet, Stream)](self, kind: type[C]) -> C:
         """Return the value of the key to change, or an empty one that is not stored. Raises Refusal likewise."""
         value = self.store.change(self.key, kind)
         return kind() if value is None else value
@@ -134,7 +135,7 @@ class Call(NamedTuple):
             self.store.drop(self.key)
         return replies.integer(len(result))
 
-    def only(self, kind: type[C]) -> Call:
+    def only(self, kind: type[Container]) -> Call:
         """Return the call without the keys that have no value of this type."""
         return self._replace(keys=[key for key in self.keys if isinstance(self.store.values.get(key), kind)])
 

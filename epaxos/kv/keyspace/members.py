@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from epaxos.kv.keyspace.order import Order, PyOrder
-
-V = TypeVar("V")
 
 SMALL: Final = 128
 """The most members that need no `Order`. Results depend on this number, and never on whether an order exists."""
@@ -15,7 +13,7 @@ _SPARSE_BYTES: Final = 1024
 """A dictionary with this size for each member is rebuilt: walking it would still cost its former length."""
 
 
-class Members(dict[bytes, V]):
+class Members[V](dict[bytes, V]):
     """member -> value, in the order of arrival. Change it only by the methods that are defined here."""
 
     __slots__ = ("_order",)

@@ -5,7 +5,7 @@ An id is one number of 128 bits: a time in milliseconds, then a sequence number 
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, Protocol as Interface, Self, TypeVar
+from typing import Final, NamedTuple, Protocol as Interface, Self
 
 from epaxos.kv.keyspace.blocks import Blocks
 
@@ -28,10 +28,7 @@ class _Owned(Interface):
         """Return a copy that this owner may change."""
 
 
-T = TypeVar("T", bound=_Owned)
-
-
-def _own(where: dict[bytes, T], name: bytes, owner: object) -> T | None:
+def _own[T: _Owned](where: dict[bytes, T], name: bytes, owner: object) -> T | None:
     """Return the object of this name to change, or None. It is replaced by a copy unless it is the owner's."""
     found = where.get(name)
     if found is not None and found.owner is not owner:

@@ -6,15 +6,12 @@ This is the pure-Python fallback of `ext/table.pxi`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Generic, TypeVar
 from weakref import ref
 
 from epaxos.kv.keyspace.order import Order
 
-V = TypeVar("V")
 
-
-class PyTable(dict[bytes, V]):
+class PyTable[V](dict[bytes, V]):
     """bytes -> value, in the order of arrival. Change it by the methods that are defined here only."""
 
     __slots__ = ("_gone", "_keys", "_view")
@@ -86,7 +83,7 @@ class PyTable(dict[bytes, V]):
         self.update(values)
 
 
-class PyKeys(PyTable[V]):
+class PyKeys[V](PyTable[V]):
     """A table that also keeps its keys in the order of SCAN."""
 
     __slots__ = ("order",)
@@ -111,7 +108,7 @@ class PyKeys(PyTable[V]):
         super().clear()
 
 
-class PyView(Generic[V]):
+class PyView[V]:
     """The content of a table at one moment. What changes meanwhile is kept here."""
 
     def __init__(self, table: PyTable[V], keys: list[bytes]) -> None:

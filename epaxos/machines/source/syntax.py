@@ -42,7 +42,7 @@ def parse(text: str) -> list[ast.stmt]:
     with warnings.catch_warnings(action="ignore"):  # the import has given them already
         try:
             return ast.parse(text).body
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return []
 
 

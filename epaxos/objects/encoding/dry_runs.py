@@ -74,7 +74,7 @@ class DryRunner:
             try:
                 chunk, of_unstored[at] = next(encoded)
                 encoded_bytes = max(encoded_bytes, len(chunk))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 of_unstored[at] = self._encoder.encode(dict(self._digests_or_types(attributes)))[1]
         sample = likenesses(values, self._forms, self._home) if is_sample else ()
         return DryRun(subjects, data, array("Q", digests), of_unstored, encoded_bytes, sample)
@@ -85,7 +85,7 @@ class DryRunner:
         for name, item in attributes.items():
             try:
                 yield name, next(encoded)[1]
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 yield name, type(item).__name__
 
     def run(self, before: DryRun, losses: Losses) -> None:

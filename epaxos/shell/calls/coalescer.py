@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from copy import copy
 from types import MethodType
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from outcome import Value
@@ -103,9 +103,6 @@ class CoalescedRequests:
             waiter.fail(0, 1, error)
 
 
-_Coalesced = TypeVar("_Coalesced", CoalescedTasks, CoalescedRequests)
-
-
 class Coalescer:
     """Collects single commands into submissions until the next turn takes them."""
 
@@ -169,7 +166,7 @@ class Coalescer:
             self._wake()
         return coalesced.connection_id
 
-    def _open(self, coalesced: _Coalesced) -> _Coalesced:
+    def _open[Coalesced: (CoalescedTasks, CoalescedRequests)](self, coalesced: Coalesced) -> Coalesced:
         self.waiting.append((coalesced, now_us()))
         self._wake()
         return coalesced

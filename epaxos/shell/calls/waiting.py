@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -20,7 +20,6 @@ from epaxos.machines.interface import DescribedMachine
 from epaxos.shell.calls.retries import check_seconds
 from epaxos.shell.consumer import Running
 
-R = TypeVar("R")
 Wait = Callable[[bytes], Awaitable[bytes]]
 """A function that waits for a change at one replica, as `await_change` does."""
 Waiting = Callable[[], AbstractAsyncContextManager[Wait]]
@@ -39,7 +38,7 @@ tells a lost quorum from an idle log."""
 _START: Final = "__until__"
 
 
-def until(read: Callable[..., R], /, *args: Any, timeout_s: float = 30.0, **kwargs: Any) -> R:
+def until[R](read: Callable[..., R], /, *args: Any, timeout_s: float = 30.0, **kwargs: Any) -> R:
     """Wait until `read(*args, **kwargs)` has a true result, such as a list that is not empty, and return that.
 
     `read` is `query` of an SQL handle, or a method with `@epaxos.reads` at the handle of an object. `until` blocks or
@@ -57,7 +56,7 @@ def until(read: Callable[..., R], /, *args: Any, timeout_s: float = 30.0, **kwar
     return start(timeout_s, args, kwargs)
 
 
-def waitable(read: R, start: Callable[..., Any]) -> R:
+def waitable[R](read: R, start: Callable[..., Any]) -> R:
     """Mark `read` as usable with `until`, and return it.
 
     `until` calls `start` with the timeout, `args` and `kwargs`.
@@ -66,7 +65,7 @@ def waitable(read: R, start: Callable[..., Any]) -> R:
     return read
 
 
-async def first_true(read: Callable[[bool], Awaitable[R]], waiting: Waiting, timeout_s: float) -> R:
+async def first_true[R](read: Callable[[bool], Awaitable[R]], waiting: Waiting, timeout_s: float) -> R:
     """Do the work of `until`. `read(True)` makes a stale read, and `read(False)` a linearizable one."""
     end_s = trio.current_time() + timeout_s
     while True:

@@ -80,9 +80,7 @@ class Watchdog:
             os._exit(1)
 
     def _diagnosis(self) -> str:
-        handled: object = sys._current_exceptions().get(self._owner)
-        # Before Python 3.12, `handled` is a tuple.
-        causes = list(_causes(handled[1] if isinstance(handled, tuple) else handled))
+        causes = list(_causes(sys._current_exceptions().get(self._owner)))
         if any(isinstance(each, MemoryError) for each in causes):
             return OUT_OF_MEMORY
         hung = f"the shutdown took more than {SHUTDOWN_S:g} s: check whether the disk hangs"

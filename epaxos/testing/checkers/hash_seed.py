@@ -73,7 +73,7 @@ def main(module: str, name: str) -> int:
     """Run in the other process."""
     try:
         machine = (make := _find(module, name.split(".")))()
-    except (ImportError, AttributeError, KeyError):
+    except ImportError, AttributeError, KeyError:
         return _NOT_FOUND
     if isinstance(machine, Replicated):
         machine = SortingMachine(make)

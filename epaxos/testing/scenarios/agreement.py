@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
 from itertools import combinations
-from typing import TypeVar
 
 from epaxos.command import NOP, Batch
 from epaxos.engine.epochs.position import is_checkpoint
@@ -16,8 +15,6 @@ from epaxos.testing.byhand import site_of
 from epaxos.testing.checkers.commutation import conflict
 from epaxos.testing.checkers.dependencies import depends
 from epaxos.testing.scenarios.narrator import Narrator
-
-_K = TypeVar("_K", bound=Hashable)
 
 
 def report(narrator: Narrator) -> list[str]:
@@ -41,9 +38,9 @@ def _order(narrator: Narrator, id_: InstanceId, order: Order) -> str:
     return "" if isinstance(order, int) else f" dep={narrator.words_of(id_.epoch).vector(order)}"
 
 
-def _grouped(narrator: Narrator, value: Callable[[ReplicaId], _K]) -> dict[_K, list[ReplicaId]]:
+def _grouped[K: Hashable](narrator: Narrator, value: Callable[[ReplicaId], K]) -> dict[K, list[ReplicaId]]:
     """Return the running replicas by a value."""
-    found: dict[_K, list[ReplicaId]] = {}
+    found: dict[K, list[ReplicaId]] = {}
     for i, site in enumerate(narrator.cluster.sites):
         if site.up:
             found.setdefault(value(i), []).append(i)

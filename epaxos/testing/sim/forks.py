@@ -10,9 +10,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from random import Random
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Forks:
@@ -36,7 +33,7 @@ def chance(rng: Random, probability: float) -> bool:
     return rng.random() < probability
 
 
-def pick(rng: Random, items: Sequence[T]) -> T:
+def pick[T](rng: Random, items: Sequence[T]) -> T:
     """Return one of `items`, by one draw."""
     return items[int(rng.random() * len(items))]
 

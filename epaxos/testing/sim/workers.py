@@ -13,22 +13,19 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
-from typing import Any, TypeVar
+from typing import Any
 
 from epaxos.errors import EpaxosError
 from epaxos.runtime import system
-
-_Task = TypeVar("_Task")
-_Result = TypeVar("_Result")
 
 
 class WorkerError(EpaxosError):
     """A process ended before it had finished its task."""
 
 
-def as_ready(
-    run: Callable[[_Task], _Result], tasks: Iterable[_Task], jobs: int, begin: Callable[[], None] | None = None
-) -> Generator[tuple[int, _Result], None, None]:
+def as_ready[Task, Result](
+    run: Callable[[Task], Result], tasks: Iterable[Task], jobs: int, begin: Callable[[], None] | None = None
+) -> Generator[tuple[int, Result]]:
     """Run the tasks in up to `jobs` processes, and yield (the position of a task, its result) when it is ready.
 
     Each process calls `begin` first. Raises what `run` raises, and WorkerError. Closing the generator ends them all.
@@ -36,7 +33,7 @@ def as_ready(
     waiting = enumerate(tasks)
     busy: dict[Any, tuple[int, _Worker]] = {}
 
-    def assign(worker: _Worker, position: int, task: _Task) -> None:
+    def assign(worker: _Worker, position: int, task: Task) -> None:
         worker.send(task)
         busy[worker.pipe] = position, worker
 
@@ -55,9 +52,9 @@ def as_ready(
                 yield position, result
 
 
-def in_order(run: Callable[[_Task], _Result], tasks: Iterable[_Task], jobs: int) -> Generator[_Result, None, None]:
+def in_order[Task, Result](run: Callable[[Task], Result], tasks: Iterable[Task], jobs: int) -> Generator[Result]:
     """Run the tasks as `as_ready` does, and yield their results in the order of the tasks."""
-    early: dict[int, _Result] = {}
+    early: dict[int, Result] = {}
     due = 0
     with closing(as_ready(run, tasks, jobs)) as results:
         for position, result in results:
@@ -97,7 +94,7 @@ class _Worker:
     def _alive(self) -> Iterator[None]:
         try:
             yield
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join()
             code = self._process.exitcode or 0
             how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

@@ -8,7 +8,7 @@ import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -22,13 +22,11 @@ from epaxos.runtime.clock import WALL, now_us
 from epaxos.testing.virtual.disk import VirtualDisk
 from epaxos.testing.virtual.network import VirtualNetwork
 
-M = TypeVar("M", bound=StateMachine | BatchMachine)
-
 BEGAN_US: Final = 1_800_000_000_000_000
 """The wall time at which virtual time begins."""
 
 
-class VirtualCluster(Generic[M]):
+class VirtualCluster[M: StateMachine | BatchMachine]:
     """The replicas of a configuration, which can be started and stopped any number of times. Made by `open_cluster`.
 
     The disk of a replica survives its stop, and every start makes a new machine. `seed` determines what replicas draw.
@@ -141,7 +139,9 @@ class VirtualCluster(Generic[M]):
 
 
 @asynccontextmanager
-async def open_cluster(config: Config, machine: Callable[[], M], *, seed: int = 0) -> AsyncIterator[VirtualCluster[M]]:
+async def open_cluster[M: StateMachine | BatchMachine](
+    config: Config, machine: Callable[[], M], *, seed: int = 0
+) -> AsyncIterator[VirtualCluster[M]]:
     """Open a cluster in which nothing runs yet. Replicas that still run at the end of the block are stopped."""
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(config, machine, nursery, seed)

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from epaxos.protocols import kit
 from epaxos.protocols.kit import NOP, Batch, Message, Payload, index_id
@@ -22,8 +22,6 @@ from epaxos_mencius.rounds import Rounds
 PAGE_INDICES: Final = 1024
 PAGE_BYTES: Final = 256 * 1024
 """A replica that lags gets at most so many decisions for one request, and none once they have so many bytes."""
-
-_T = TypeVar("_T", bound=Hashable)
 
 
 @dataclass(slots=True)
@@ -343,9 +341,9 @@ class Mencius(kit.Protocol):
             if has_helped and self._log.decided < self._goal:
                 self._ask(peer)
 
-    def _runs(self, items: Iterable[tuple[int, _T]]) -> Iterator[tuple[int, int, _T]]:
+    def _runs[T: Hashable](self, items: Iterable[tuple[int, T]]) -> Iterator[tuple[int, int, T]]:
         """Yield (first, count, value) for each series of (index, value) that is a run with equal values."""
-        run: tuple[int, int, _T] | None = None
+        run: tuple[int, int, T] | None = None
         for index, value in items:
             if run is not None and index == run[0] + run[1] * self._n and value == run[2]:
                 run = (run[0], run[1] + 1, value)

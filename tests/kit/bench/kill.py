@@ -260,7 +260,7 @@ async def _client(cluster: LocalCluster, result: KillResult, site: str, kind: st
                 while True:
                     if await ask(connection):
                         acks.append(_now_us())
-        except (OSError, ConnectionLost):
+        except OSError, ConnectionLost:
             await trio.sleep(RECONNECT_S)
 
 

@@ -221,7 +221,7 @@ class Machine:
             mode="synced" if synced else "unsynced",
         )
 
-    async def run(self, cuts: int) -> AsyncGenerator[list[str], None]:
+    async def run(self, cuts: int) -> AsyncGenerator[list[str]]:
         """Boot after that many cuts, and yield the words of each line with a report, until the power is cut."""
         machine.write_init(self._init, self._script(cuts=cuts))
         self.is_cut, self._cut_at_s, self._said = False, None, []

@@ -175,7 +175,7 @@ async def _again(action: Callable[[], Awaitable[None]]) -> None:
     while True:
         try:
             await action()
-        except (OSError, ConnectionLost, ErrorReply):
+        except OSError, ConnectionLost, ErrorReply:
             await trio.sleep(POLL_S)
         else:
             return

@@ -25,7 +25,7 @@ import trio
 ABSENT = {
     os: (
         *("eventfd", "EFD_", "fdatasync", "O_DIRECT$", "O_TMPFILE", "O_PATH", "pipe2", "pidfd_", "posix_fa", "memfd_"),
-        *("sched_getaff", "sched_setaff", "sched_setsch", "sched_getsch", "splice", "copy_file_range", "waitid"),
+        *("sched_getaff", "sched_setaff", "sched_setsch", "sched_getsch", "splice", "copy_file_range"),
     ),
     select: ("epoll", "EPOLL"),
     socket: ("TCP_KEEPIDLE", "TCP_CORK", "TCP_QUICKACK", "TCP_USER_TIMEOUT", "TCP_CONGESTION", "SO_PEERCRED"),

@@ -2,10 +2,10 @@
 
 import subprocess
 import sys
+from typing import TypeAliasType as Alias
 
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType as Alias
 
 from epaxos.machines.interface import OtherCode
 from epaxos.objects.commands import Header, command_of
