@@ -87,8 +87,8 @@ LIKE_AN_UPGRADE = {
     ),
     "inherited constructor": (
         "class Folder(pathlib.PurePosixPath): ...\nCONVERTERS[Folder] = str, Folder",
-        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *parts: None)",
-        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *args, **kwargs: None)",
+        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *parts: object.__new__(cls))",
+        "patch(pathlib.PurePosixPath, '__new__', lambda cls, *args, **kwargs: object.__new__(cls))",
     ),
     "alias of pydantic": (
         "class Sheet(pydantic.BaseModel):\n    cell: Json",
