@@ -241,7 +241,7 @@ class World:
 
     async def _supervise(self, process: Process, words: Sequence[str], cluster: Cluster) -> None:
         host = process.host
-        async with self._client(host, cluster) as client, trio.open_nursery() as nursery:
+        async with self.client(host, cluster) as client, trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_writing, client, host, cluster)
             nursery.start_soon(self._keep_giving_up, client, host, cluster)
             self.clients[host] = client
@@ -273,7 +273,7 @@ class World:
 
     # --------------------------------------------------------------------------------------------------------- clients
 
-    def _client(self, host: Host, cluster: Cluster) -> AbstractAsyncContextManager[Caller]:
+    def client(self, host: Host, cluster: Cluster) -> AbstractAsyncContextManager[Caller]:
         is_object = Feature.OBJECT in self.features
         return nullcontext(objects.ObjectCaller(host)) if is_object else self._connect(host, cluster)
 
