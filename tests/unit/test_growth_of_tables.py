@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+
 import pytest
 
 from epaxos import accel
@@ -16,20 +19,21 @@ from tests.support.kv import batch
 KEYS_A_BATCH = 400
 
 
-def page_faults(index, kv):
+def most_page_faults():
     from resource import RUSAGE_THREAD, getrusage
 
+    index, kv, faults = ConflictIndex(5), Kv(), []
     for slot in range(1, 200):
         writes = batch(*[(Entry(Op.SET, 0, b"%d/%d" % (slot, at), b"v"),) for at in range(KEYS_A_BATCH)])
         before = getrusage(RUSAGE_THREAD).ru_minflt
         index.register(InstanceId(0, slot, 0), writes)
         kv.apply_batch(writes, [KEYS_A_BATCH])
-        yield getrusage(RUSAGE_THREAD).ru_minflt - before
+        faults.append(getrusage(RUSAGE_THREAD).ru_minflt - before)
+    return max(faults[50:])
 
 
 @pytest.mark.skipif(not system.IS_LINUX or accel.FORCED_PURE, reason="there is one version")
 def test_no_batch_is_the_first_to_use_many_pages():
-    """A table grows at the same batch at every replica. The faults of the process's other memory do not repeat."""
-    replicas = [page_faults(ConflictIndex(5), Kv()) for _ in range(3)]
-    faults = list(map(min, *replicas))
-    assert max(faults[50:]) < 150
+    """It takes a new process. After another test has forked, the reuse of freed memory causes page faults too."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        assert pool.submit(most_page_faults).result() < 150
