@@ -54,6 +54,7 @@ def _ask_in_child(kv: epaxos.SyncClient, answers: Connection) -> None:
     answers.send("left")
 
 
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_is_told_to_open_a_client_of_its_own(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Client, "execute", _pong)
     fork = multiprocessing.get_context("fork")
