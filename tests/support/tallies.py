@@ -155,6 +155,16 @@ class Pg8000(Psycopg2):
         connect, path = import_module("pg8000.dbapi").connect, f"{self.server.folder}/.s.PGSQL.5432"
         return connect(self.name, unix_sock=path, database="postgres", ssl_context=False)
 
+    def close(self):
+        """pg8000 leaves its buffer to the garbage collector, which fails to flush it if the server has gone."""
+        buffer = getattr(vars(self).get("db"), "_sock", None)
+        try:
+            super().close()
+        finally:
+            if buffer is not None:
+                with suppress(OSError):
+                    buffer.close()
+
 
 class Pool(Psycopg):
     """A session of SQLAlchemy, whose pool reconnects between transactions without a word."""
