@@ -8,7 +8,9 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.membership.role import Membership
 from epaxos.observe.health import Health
+from epaxos.peers.report import Report
 from epaxos.shell.deploys.rollout import LOOK_S
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster
@@ -263,6 +265,18 @@ async def test_switch_of_a_new_cluster_does_not_await_a_voter_that_has_just_left
         await cluster.stop("IR", cancel=True)
         assert cluster.replicas["CA"].version_in_force == 1
         with trio.fail_after(LOOK_S):
+            assert await pay(cluster.replicas["CA"]) == 9
+
+
+@pytest.mark.trio
+async def test_switch_of_a_new_cluster_does_not_await_a_voter_that_has_left_before_its_report(
+    autojump_clock, cluster_text, monkeypatch
+):
+    report = Membership.report
+    monkeypatch.setattr(Membership, "report", lambda self: Report() if self.roster.me.name == "IR" else report(self))
+    async with running(small(cluster_text(3)), Second) as cluster:
+        await cluster.stop("IR", cancel=True)
+        with trio.fail_after(2 * LOOK_S):
             assert await pay(cluster.replicas["CA"]) == 9
 
 
