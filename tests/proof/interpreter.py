@@ -68,6 +68,7 @@ class Interpreter:
         """
         self.roles: dict[str, list[str]] = {role: [] for role in ROLES}
         """The names of the functions with each decorator."""
+        self._sorts: dict[str, list[str]] = {}
         self._without = without
         self._action = ""
         self._names: dict[str, Any] = {
@@ -103,6 +104,8 @@ class Interpreter:
             if not args or not callable(args[0]):  # the arguments only guide the solver
                 return decorate
             self.roles[role].append(args[0].__name__)
+            # Annotations are evaluated at their first use. Later, the name of a sort stands for its elements.
+            self._sorts[args[0].__name__] = list(args[0].__annotations__.values())
             return args[0]
 
         return decorate
@@ -113,7 +116,7 @@ class Interpreter:
 
     def sorts(self, function: str) -> list[str]:
         """Return the sorts of the parameters of an action or a claim."""
-        return list(self[function].__annotations__.values())
+        return self._sorts[function]
 
     def do(self, action: str, *args: object) -> None:
         """Take an action. Raises Refused if a guard does not hold. Guards come first, so nothing has changed then."""
