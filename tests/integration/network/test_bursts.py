@@ -111,7 +111,7 @@ async def test_burst_on_a_shared_key_ends_although_all_links_differ(autojump_clo
 
 @pytest.mark.slow
 async def test_recoveries_of_a_burst_fill_no_other_links(autojump_clock):
-    assert (await check(Burst(sites=5, shared=True, idle_s=8, seed=1))).wait_s < 5
+    assert (await check(Burst(sites=5, shared=True, idle_s=8, seed=2))).wait_s < 5
 
 
 @pytest.mark.slow
