@@ -10,6 +10,7 @@ import trio
 import epaxos
 from epaxos.engine.snapshot.backups import Pin, Unpin
 from epaxos.runtime.clock import now_us
+from epaxos.storage.wal_store import LOG_BYTES
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.space.disks import MIB, WAL_BYTES, SmallDisk
 from tests.space.machines import MACHINES
@@ -104,7 +105,11 @@ class Life:
         if case.disk == "smaller":  # the state and its snapshots still fit, beside a short log
             least_bytes = case.manual_bytes(MIB)
             self._size_bytes = self._draw.randrange(least_bytes, (least_bytes + self._size_bytes) // 2)
-        self._reserve_bytes = min(case.reserve_bytes, self._size_bytes // 4)
+        if case.disk == "smaller" and case.event not in OUTGROWS:
+            # Once LMDB's file has filled the disk, the write-ahead log can grow only into the reserve.
+            self._size_bytes += WAL_BYTES - LOG_BYTES
+            self._limits["reserve_bytes"] += WAL_BYTES - LOG_BYTES
+        self._reserve_bytes = min(self._limits["reserve_bytes"], self._size_bytes // 4)
         self._disks = []
         self._served = set()
         """The replicas that ran at the last look."""
