@@ -72,7 +72,7 @@ worker = syncer._WORKER(-1, -1)
 calls = []
 gc.callbacks.append(lambda phase, info: calls.append(worker.progress()))
 gc.set_threshold(1)
-held = [worker.progress() for _ in range(10_000)]
+held = [[worker.progress()] for _ in range(10_000)]
 assert calls
 """
 
