@@ -123,7 +123,9 @@ class Rollout:
         me = self._roster.me
         engine = self._engine
         self._linking_s = math.inf if self._is_restored else min(self._linking_s, trio.current_time())
-        me.report = me.report._replace(machine_version=self._own, is_blank=self._own > 1 and self._applied.is_blank)
+        knows_old_code = any(each.report.peer and each.report.machine_version < self._own for each in self._peers)
+        is_blank = self._own > 1 and self._applied.is_blank and not knows_old_code
+        me.report = me.report._replace(machine_version=self._own, is_blank=is_blank)
         me.report = me.report._replace(expected=self._expected() if self._is_due and engine.lane is not None else ())
         if isinstance(self._machine, DescribedMachine):
             me.report = me.report._replace(revision=self._machine.reported_revision())

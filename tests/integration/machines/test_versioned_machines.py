@@ -281,6 +281,18 @@ async def test_switch_of_a_new_cluster_does_not_await_a_voter_that_has_left_befo
 
 
 @pytest.mark.trio
+async def test_switch_of_an_unused_cluster_awaits_old_code_that_only_a_peer_has_heard(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Released) as cluster:
+        await deploy(cluster, Second, "CA")
+        await trio.sleep(10)
+        cluster.network.cut("VA", "IR")
+        await cluster.stop("VA")
+        await cluster.start("VA")
+        await trio.sleep(15)
+        assert not cluster.failures and await pay(cluster.replicas["VA"]) == 10
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(("n", "is_cut"), [(1, False), (3, False), (3, True)])
 async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster_text, n, is_cut):
     """The voter that restarts last hears of the read replica a second late, or only through the other voters."""
