@@ -97,7 +97,7 @@ def test_the_library_lets_no_wait_thread_or_sync_outrun_the_slow_clock(monkeypat
 SYNCING = """
 import os, select, time
 
-file, steps_back = os.memfd_create("file"), 0
+file, steps_back = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR), 0
 select.epoll().poll(0)
 for turn in range(5_000):
     sum(range(turn % 500))  # debts of many sizes
