@@ -7,14 +7,6 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 
 from tests.proof.checks import PARTS, Check
-from tests.proof.interpreter import Refused
-
-
-def _failure(check: Check) -> str:
-    try:
-        return check.run()
-    except Refused as refusal:
-        return f"the run is refused: {refusal}"
 
 
 def main() -> int:
@@ -30,7 +22,7 @@ def main() -> int:
         parser.error(f"no check has {args.k!r} in its name")
     with ProcessPoolExecutor() as pool:
         for name, checks in chosen.items():
-            results = zip(checks, pool.map(_failure, checks), strict=True)
+            results = zip(checks, pool.map(Check.failure, checks), strict=True)
             failures = [f"FAILED {check.name}: {failure}" for check, failure in results if failure]
             passed = f"{len(checks) - len(failures)} of {len(checks)}"
             print(f"{name:<10}{passed:>10}  {PARTS[name].__doc__}", *failures, sep="\n", flush=True)
