@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container:
-      image: python:3.15-bookworm # .ci/install takes Debian's packages
+      image: python:3.14-bookworm # .ci/install takes Debian's packages
       options: --init --tmpfs /dev/shm:exec,size=2g
     steps:
       - uses: actions/checkout@v7
@@ -64,7 +64,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.level == 'night' && 360 || 60 }}
     container:
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       # The tests create network namespaces and mount file systems.
       options: --privileged --init --tmpfs /dev/shm:exec,size=2g
     steps:
@@ -103,7 +103,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - name: Build the sdist, and the wheel from it
         run: |
           python -m pip install build
@@ -134,7 +134,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - run: python -m pip install . pytest
       - name: Test the installed package, not the checkout
         working-directory: tests/platforms
@@ -150,7 +150,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - run: make compiled test
 
   wheels:

@@ -30,7 +30,8 @@ for _ in range(2):  # beyond the reserve, back to the system, and again
     assert list(map(int, values)) == list(range(250_000))
     del values
 left, reserved = pages(marked()) - pages(before), pages(after) - pages(before)
-left &= reserved  # Python asks for huge pages for its own arenas too
+if sys.version_info >= (3, 15):  # it asks for huge pages for its own arenas too
+    left &= reserved
 print(4 * len(reserved), 4 * len(left))
 """
 

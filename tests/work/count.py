@@ -30,7 +30,7 @@ from epaxos import accel
 from tests.work.world import SECOND_US, Clock, World
 
 PINNED = Path(__file__).with_name("pinned.json")
-PYTHON = (3, 15)
+PYTHON = (3, 14)
 """The version whose bytecodes are pinned."""
 RISE_MAX = 1.02
 FALL_MAX = 0.95
