@@ -33,8 +33,12 @@ async def catch_up(replica):
     """The recovery of an instance may take longer than one attempt. After a restart, no new one begins meanwhile."""
     with trio.fail_after(PATIENCE_S):
         while True:
-            with suppress(epaxos.Unknown, epaxos.Rejected):
-                return await replica.barrier()
+            try:
+                with suppress(epaxos.Unknown):
+                    return await replica.barrier()
+            except epaxos.Rejected as error:
+                if error.reason != "deadline":
+                    raise
 
 
 class Program:
