@@ -29,6 +29,8 @@ SPARE_BYTES: Final = 1 << 25
 """The free memory that a replica may keep for its buffers."""
 SPARE_SHARE: Final = 1 / 16
 """In a small process, `Malloc.trim` leaves at most this share of the resident memory free and unreturned."""
+STACKS_BYTES: Final = 1 << 25
+"""The stacks of four threads. Those that start after the first trim look like returned pages, but hold no data."""
 COLLECTED_BLOCKS_MAX: Final = 1_000_000
 """`Pools.release` does nothing in a process with more objects than this: a collection would stop it for too long."""
 _M_TRIM_THRESHOLD = -1
@@ -66,7 +68,8 @@ def allowed(now: Sizes) -> tuple[int, str]:
         ("RLIMIT_AS", now.mapped_bytes, "`ulimit -v`"),
     ):
         if (soft := system.soft_limit(kind)) is not None:
-            bounds.append((now.resident_bytes + soft - counted_bytes + MALLOC.returned_bytes(), name))
+            reusable_bytes = max(0, MALLOC.returned_bytes() - STACKS_BYTES)
+            bounds.append((now.resident_bytes + soft - counted_bytes + reusable_bytes, name))
     return min(bounds)
 
 
