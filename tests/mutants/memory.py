@@ -58,6 +58,11 @@ _ROWS: Final = {
         (_BATCHING + "headroom", "self._unseen_bytes(slice_, added_bytes)", "0"),
         engine.test_admission_judges_by_the_poorest_voter,
     ),
+    "one-unseen-write-of-each-voter": (
+        (_BATCHING + "headroom", "2 * (self.voters - 1) * added_bytes", "(self.voters - 1) * added_bytes"),
+        engine.test_admission_leaves_room_for_two_unseen_writes_of_each_other_voter,
+        *(4, False),
+    ),
     "refused-by-an-old-number": (
         (_BATCHING + "headroom", "slice_.order > self._measured_order", "False"),
         engine.test_a_command_is_refused_only_by_a_measurement_that_follows_it,
