@@ -91,7 +91,8 @@ class Rollout:
         - The replicas that may be about to connect. These are the replicas that have just lost their link. Just after a
           start, they also include every replica that was ever met, or that the cluster file lists. Say that the only
           voter restarts with new code. Its read replica still runs the old code, and connects a second later. A new
-          cluster expects no voter. Otherwise its first commands would wait for one that has crashed.
+          cluster expects only the voters that it has not seen since the start, which may be running old code. If it
+          expected the others too, its first commands would wait for one that has crashed.
         - The replicas that another voter expects for the last two reasons. This one may never have met them.
         """
         roster = self._roster
@@ -102,7 +103,8 @@ class Rollout:
         expected = [(names.get(disk, "a learner"), disk) for each in current for disk in each.report.expected]
         since_s = self._returns_since_s
         met = [*roster.met_since(since_s), *expected]
-        not_awaited = {each.disk for each in roster.others() if is_new}
+        seen = [each for each in roster.others() if each.report.peer or each.lost_s > -math.inf]
+        not_awaited = {each.disk for each in seen if is_new}
         members += [(name, disk) for name, disk in met if disk not in not_awaited]
         disks = {each.disk for each in (roster.me, *current)}
         late = [name for name, disk in members if disk not in disks]

@@ -293,6 +293,23 @@ async def test_switch_of_an_unused_cluster_awaits_old_code_that_only_a_peer_has_
 
 
 @pytest.mark.trio
+@pytest.mark.parametrize("down_s", [2.5, 3.4, 5])
+async def test_switch_of_an_unused_cluster_awaits_a_running_voter_whose_dial_backs_off(
+    autojump_clock, cluster_text, down_s
+):
+    async with running(small(cluster_text(3), log_bytes=1 << 20), Released) as cluster:
+        await trio.sleep(10)
+        cluster._make = Second
+        await cluster.stop("CA")
+        await cluster.stop("VA")
+        await trio.sleep(down_s)
+        cluster.launch("CA")
+        cluster.launch("VA")
+        await trio.sleep(15)
+        assert not cluster.failures and cluster.replicas["CA"].version_in_force == 1
+
+
+@pytest.mark.trio
 @pytest.mark.parametrize(("n", "is_cut"), [(1, False), (3, False), (3, True)])
 async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster_text, n, is_cut):
     """The voter that restarts last hears of the read replica a second late, or only through the other voters."""
