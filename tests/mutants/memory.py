@@ -63,6 +63,19 @@ _ROWS: Final = {
         engine.test_admission_leaves_room_for_two_unseen_writes_of_each_other_voter,
         *(4, False),
     ),
+    "small-writes-are-free": (
+        (_BATCHING + "headroom", "self._small_bytes = self._in_flight.small_bytes", "self._small_bytes = 0"),
+        engine.test_small_writes_in_flight_fit_in_half_a_share,
+        4096,
+    ),
+    "a-barrier-waits-for-small-writes": (
+        (_BATCHING + "headroom", "is_used_up and not stands_alone(slice_.packed)", "is_used_up"),
+        engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
+    ),
+    "queued-writes-pass-the-limit": (
+        (_BATCHING + "headroom", "return self._reject(slice_, refusal, mask)", "return None"),
+        engine.test_small_writes_that_wait_are_refused_once_a_replica_is_full,
+    ),
     "refused-by-an-old-number": (
         (_BATCHING + "headroom", "slice_.order > self._measured_order", "False"),
         engine.test_a_command_is_refused_only_by_a_measurement_that_follows_it,
