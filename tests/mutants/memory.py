@@ -64,13 +64,18 @@ _ROWS: Final = {
         *(4, False),
     ),
     "small-writes-are-free": (
-        (_BATCHING + "headroom", "self._small_bytes = self._in_flight.small_bytes", "self._small_bytes = 0"),
+        (_BATCHING + "headroom", " - self._in_flight.small_bytes", ""),
         engine.test_small_writes_in_flight_fit_in_half_a_share,
         4096,
     ),
     "a-barrier-waits-for-small-writes": (
-        (_BATCHING + "headroom", "is_used_up and not stands_alone(slice_.packed)", "is_used_up"),
+        (_BATCHING + "admission", "(has_room or not slice_.connection_id)", "has_room"),
         engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
+    ),
+    "new-elements-are-feared": (
+        (_BATCHING + "headroom", "not self._queue.context.may_need_more(slice_.packed)", "False"),
+        engine.test_a_pipeline_waits_for_its_large_write_only_if_it_may_need_as_much,
+        *("hset k{} field value", 0),
     ),
     "queued-writes-pass-the-limit": (
         (_BATCHING + "headroom", "return self._reject(slice_, refusal, mask)", "return None"),
