@@ -59,6 +59,14 @@ def is_ready(sites, name):
     return has_state(sites, name) and sites.replica(name).status()["ready"]
 
 
+def is_ready_but_for_its_disk(sites, name):
+    """A replica whose disk is much slower than those of its peers is not ready for as long as that lasts."""
+    if not has_state(sites, name):
+        return False
+    status = sites.replica(name).status()
+    return status["ready"] or status["not_ready_reason"].startswith("its disk takes")
+
+
 async def stop(sites, *names, kill=False):
     """A clean stop has a majority save all calls. If all replicas have a state and stop, the slowest is not awaited."""
     before = sites.count("stopped_unsaved")
@@ -109,7 +117,7 @@ async def act(sites, action, is_repeated):
         return Shop
     else:
         await deploy(sites, DearShop, ["CA"], kill=action == "one is killed", is_repeated=is_repeated)
-        await until(lambda: sites.refusals or ("CA" in sites.at and sites.replica("CA").status()["ready"]))
+        await until(lambda: sites.refusals or is_ready_but_for_its_disk(sites, "CA"))
     return DearShop
 
 
