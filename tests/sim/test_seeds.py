@@ -122,6 +122,7 @@ def test_no_tolerated_outcome_hides_the_stall_that_a_borrowed_decision_ends(monk
     odds = {"damage": 1, "damaged_key": 0.1, "decay": 0.3, "freeze": 0.5, "again": 0.3, "members": 0.2, "protocol": 0.1}
     inject = Damage.inject
     monkeypatch.setattr(faults, "_APART", faults._APART | odds)
+    monkeypatch.setitem(faults._OFTEN, faults.FULL_DISK, faults._Often((1, 2), (5_000, 300_000)))
     monkeypatch.setattr(Damage, "inject", lambda self, node: [inject(self, node) for _ in range(4)])
     assert run_seed(900_088, n=3).violations == ()
     monkeypatch.setattr(State, "borrow", Mock())
@@ -139,7 +140,7 @@ def test_a_late_repair_gets_more_time_only_if_a_pin_holds_it_up(monkeypatch: pyt
 
 def test_a_counter_of_commands_in_flight_that_leaks_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     add = InFlight.add
-    monkeypatch.setattr(InFlight, "add", lambda self, proposed, growth: add(self, proposed, growth + 1))
+    monkeypatch.setattr(InFlight, "add", lambda self, proposed, growth, small: add(self, proposed, growth + 1, small))
     assert "counts growing" in run_seed(1, n=3).violations[0]
 
 
