@@ -28,7 +28,7 @@ class Tolerated(enum.Enum):
     LOST_RESULTS = "replicas with databases differ in the results kept for retries: a restart keeps only so many bytes"
     UNNOTICEABLE_DISK = "an old copy of a disk is not tried: neither its identity nor a peer has seen a newer one"
     SLOW_LEASE = "a run gets two more leases of time: a write waits for the lease of a silent holder"
-    SLOW_WINDOW = "a run gets a round trip for each command that a replica lacks: its tiny window holds one batch"
+    SLOW_WINDOW = "a run gets a round trip for each command or NOP that a replica lacks: its tiny window holds one"
     SLOW_PIN = "a repair takes up to a minute longer: it waits for the pin of a peer that was fetching a snapshot"
 
     NEEDED_RECORD = "a record is not damaged while its replica has yet to execute it. That replica would have to stop"

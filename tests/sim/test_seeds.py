@@ -129,6 +129,12 @@ def test_no_tolerated_outcome_hides_the_stall_that_a_borrowed_decision_ends(monk
     assert "is not served while a majority runs" in run_seed(900_088, n=3).violations[0]
 
 
+def test_a_replica_with_a_tiny_window_gets_time_for_the_nops_that_it_lacks() -> None:
+    """Restarts leave 390 reserved slots in one lane, which a replica fetches two at a time over 400 ms."""
+    result = run_seed(19_201_481, n=5)
+    assert result.violations == () and "slow_window" in result.excused
+
+
 def test_a_late_repair_gets_more_time_only_if_a_pin_holds_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
     damaging = (seed for seed in count(1) if faults.DAMAGE in draw(Forks(seed), 3).kinds)
     seed = next(seed for seed in damaging if run_seed(seed, n=3).notes.get("data_repaired"))
