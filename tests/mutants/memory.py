@@ -69,8 +69,20 @@ _ROWS: Final = {
         4096,
     ),
     "a-barrier-waits-for-small-writes": (
-        (_BATCHING + "admission", "(has_room or not slice_.connection_id)", "has_room"),
+        (_BATCHING + "headroom", " and slice_.connection_id != 0", ""),
         engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
+    ),
+    "a-read-waits-for-small-writes": (
+        (_BATCHING + "headroom", "!= 0 and not keys_read(slice_.packed)", "!= 0"),
+        engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
+    ),
+    "a-read-overtakes-a-small-write": (
+        (_BATCHING + "admission", "held.add(slice_.connection_id)", "pass"),
+        engine.test_a_read_does_not_overtake_its_connection_s_write_that_waits_for_room,
+    ),
+    "halves-are-free": (
+        (_BATCHING + "headroom", "if self.lacks_room(slice_):", "if False:"),
+        engine.test_the_small_parts_of_one_pipeline_fit_in_the_same_room,
     ),
     "new-elements-are-feared": (
         (_BATCHING + "headroom", "not self._queue.context.may_need_more(slice_.packed)", "False"),

@@ -9,7 +9,7 @@ from epaxos.testing.invariants.base import FinalState, Invariant
 def counted_in_flight(engine: Engine) -> list[tuple[str, int]]:
     """Return the counters of commands in flight that are not 0. Admission stalls once a leak has filled one."""
     in_flight = engine.admission.in_flight
-    names = ("undecided", "undecided_commands", "growing", "_scheduled")
+    names = ("undecided", "undecided_commands", "growing", "small_bytes", "_scheduled")
     counters = [(name, getattr(in_flight, name)) for name in names]
     counters += [("batches", len(in_flight.batches)), ("connections", len(in_flight.connections))]
     counters += [(f"open[{kind}]", count) for kind, count in enumerate(in_flight.open)]
