@@ -67,7 +67,10 @@ def as_the_closed_form_says(sites: dict[str, dict[str, Any]]) -> None:
     over_us = {}
     for name, site in sites.items():
         optimum_us = bounds.epaxos_fast_us(GRYFF5, name)
-        assert (site["answered"], site["failed"], site["fast_share"]) == (COMMANDS, 0, 1.0)
+        assert (site["answered"], site["failed"]) == (COMMANDS, 0)
+        # Five replicas share one slow processor. A save may wait 100 ms for it, and its replica then rightly leaves the
+        # fast path (E6). In virtual time, tests/sim/test_compare.py demands that path of every command.
+        assert site["fast_share"] > 0.75
         assert site["execute_us"]["p50"] >= optimum_us
         over_us[name] = site["commit_us"]["p50"] - optimum_us
     assert set(over_us) == set(GRYFF5.sites)
