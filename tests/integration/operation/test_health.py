@@ -388,6 +388,22 @@ async def test_a_voter_that_hears_of_a_new_epoch_from_a_peer_stays_ready_for_a_w
         nursery.cancel_scope.cancel()
 
 
+async def test_a_link_that_comes_up_between_two_answers_counts(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    async with running(config := make_config(3)) as cluster:
+        ca, va, ir = statuses(cluster)
+    early = {**va, "peers": {**va["peers"], "CA": {**va["peers"]["CA"], "inbound": False, "up": False}}}
+    answers = chain([early], repeat(va))
+
+    async def survey(_: Config) -> list[Status]:
+        return [ca, next(answers), ir]
+
+    monkeypatch.setattr("epaxos.cli.health.survey", survey)
+    assert await show(config, Console(False), at=None, within_s=0) == 0
+    assert capsys.readouterr().out == "healthy: 3 of 3 ready, 1 voter may fail\n"
+
+
 async def test_a_voter_gets_time_to_enter_the_newest_epoch(
     autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
