@@ -38,6 +38,8 @@ INTERRUPT_S: Final = 12
 """How long the operator waits for a command before Ctrl-C."""
 HANG_S: Final = 120
 """A command that takes this long hangs."""
+DELAYS_US: Final = (5_000, 10_000, 40_000)
+"""The one-way delays between two hosts."""
 
 
 class Feature(enum.Enum):
@@ -73,7 +75,7 @@ class World:
         self.noise = noise = random.Random(f"noise {seed}")
         losses = random.Random(f"losses {seed}")
         is_lost = (lambda: losses.random() < 0.01) if losses.random() < 0.2 else None  # such links send copies
-        self.network = Network(lambda: noise.choice([5_000, 10_000, 40_000]), is_lost)
+        self.network = Network(lambda: noise.choice(DELAYS_US), is_lost)
         self.nursery = nursery
         self.trace_lines = trace_lines
         self._trace = trace
