@@ -329,14 +329,19 @@ class Life:
             if now_us() - began_us > 60_000_000:
                 raise Broken("return: the operator cannot delete data")
         if is_store:
-            await self._until(
-                lambda: self._left_bytes() > self._reserve_bytes, "return: the disks stay full without data"
-            )
+            await self._await_room()
         else:
             with contextlib.suppress(epaxos.EpaxosError):  # the writes that follow judge the outcome
                 await self._cluster.replicas["CA"].snapshot(fresh=True)
         if is_refused:
             await self._restart(reserve_bytes=self._reserve_bytes)
+        if is_refused and is_store:
+            await self._await_room()
+
+    async def _await_room(self):
+        """Wait until no disk is full under the present reserve. Only a disk under pressure hurries to free pages."""
+        reserve_bytes = min(self._limits["reserve_bytes"], self._reserve_bytes)
+        await self._until(lambda: self._left_bytes() > reserve_bytes, "return: the disks stay full without data")
 
     def _left_bytes(self):
         return min(each.status()["disk"]["left_bytes"] for each in self._cluster.replicas.values())
