@@ -229,8 +229,17 @@ _ROWS: Final = {
         engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
     ),
     "an-old-pause-counts": (
-        ("engine.snapshot.schedule", "lasted_us < 0 or ", ""),
+        ("engine.snapshot.schedule", "self._relief_us < since_us or ", ""),
         engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
+    ),
+    "a-skipped-snapshot-waits-for-ever": (
+        ("engine.snapshot.schedule", "self._was_skipped(now_us, since_us) or ", ""),
+        engine.test_a_full_replica_gets_a_majority_for_a_snapshot_that_its_peers_have_skipped,
+        "raft",
+    ),
+    "peers-get-no-time-to-write": (
+        ("engine.snapshot.schedule", "max(self._awaited_us, since_us)", "since_us"),
+        engine.test_peers_get_time_to_write_a_snapshot_that_ended_late_in_a_shortage,
     ),
     "a-shrunken-state-waits": (
         ("engine.space", " or 2 * keys < self._keys", ""),

@@ -95,6 +95,12 @@ class Agreement:
         held = (each for each in manifests if self._snapshots.check_of(each).is_confirmed or self._is_held(each))
         return max((each.number for each in held), default=0)
 
+    @property
+    def unconfirmed(self) -> int:
+        """The number of the newest snapshot's checkpoint while that snapshot is not confirmed, and otherwise 0."""
+        newest = self._snapshots.manifest
+        return newest.number if newest is not None and newest.number > self.held else 0
+
     def confirm(self, manifest: SnapshotManifest) -> None:
         """Store that enough voters have had this snapshot. That stays true if they die."""
         self._snapshots.record_check(manifest, self._snapshots.check_of(manifest)._replace(is_confirmed=True))
