@@ -229,17 +229,22 @@ _ROWS: Final = {
         engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
     ),
     "an-old-pause-counts": (
-        ("engine.snapshot.schedule", "self._relief_us < since_us or ", ""),
+        ("engine.snapshot.schedule", "lasted_us >= 0 and ", ""),
         engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
     ),
     "a-skipped-snapshot-waits-for-ever": (
-        ("engine.snapshot.schedule", "self._was_skipped(now_us, since_us) or ", ""),
+        ("engine.snapshot.schedule", "number = self._short_of_copies()", "number = 0"),
         engine.test_a_full_replica_gets_a_majority_for_a_snapshot_that_its_peers_have_skipped,
-        "raft",
+        *("raft", 1),
     ),
-    "peers-get-no-time-to-write": (
-        ("engine.snapshot.schedule", "max(self._awaited_us, since_us)", "since_us"),
-        engine.test_peers_get_time_to_write_a_snapshot_that_ended_late_in_a_shortage,
+    "a-dead-holder-counts": (
+        ("engine.snapshot.agreement", "min(self.held, self.copies.common())", "self.held"),
+        engine.test_a_full_replica_gets_a_new_majority_if_the_other_holder_is_down,
+    ),
+    "an-awaited-snapshot-is-replaced": (
+        ("engine.snapshot.checkpoints", " and not self._awaits_peers", ""),
+        engine.test_a_full_replica_keeps_the_snapshot_that_slower_peers_still_write,
+        *(2, 40),
     ),
     "a-shrunken-state-waits": (
         ("engine.space", " or 2 * keys < self._keys", ""),

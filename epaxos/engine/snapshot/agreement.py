@@ -96,10 +96,16 @@ class Agreement:
         return max((each.number for each in held), default=0)
 
     @property
-    def unconfirmed(self) -> int:
-        """The number of the newest snapshot's checkpoint while that snapshot is not confirmed, and otherwise 0."""
+    def short_of_copies(self) -> int:
+        """The number of the newest snapshot if it cannot replace the log until more voters have one, and otherwise 0.
+
+        That can hold for a confirmed snapshot, after a restart: a voter that is down does not announce its copy again.
+        It does not hold for a disputed one, which further snapshots do not help.
+        """
         newest = self._snapshots.manifest
-        return newest.number if newest is not None and newest.number > self.held else 0
+        if newest is None or self.is_disputed(newest):
+            return 0
+        return newest.number if newest.number > min(self.held, self.copies.common()) else 0
 
     def confirm(self, manifest: SnapshotManifest) -> None:
         """Store that enough voters have had this snapshot. That stays true if they die."""
