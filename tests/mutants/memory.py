@@ -233,7 +233,7 @@ _ROWS: Final = {
         engine.test_the_pause_between_checkpoints_doubles_while_one_shortage_lasts,
     ),
     "a-skipped-snapshot-waits-for-ever": (
-        ("engine.snapshot.schedule", "number = self._short_of_copies()", "number = 0"),
+        ("engine.snapshot.schedule", "awaited = self._short_of_copies()", "awaited = 0"),
         engine.test_a_full_replica_gets_a_majority_for_a_snapshot_that_its_peers_have_skipped,
         *("raft", 1),
     ),
@@ -245,6 +245,16 @@ _ROWS: Final = {
         ("engine.snapshot.checkpoints", " and not self._awaits_peers", ""),
         engine.test_a_full_replica_keeps_the_snapshot_that_slower_peers_still_write,
         *(2, 40),
+    ),
+    "an-awaited-snapshot-blocks-a-backup": (
+        ("engine.snapshot.requests", "self._checkpoints.schedule.stop_awaiting()", "pass"),
+        engine.test_an_awaited_snapshot_gives_way_if_somebody_needs_a_newer_one,
+        True,
+    ),
+    "an-awaited-snapshot-blocks-a-repair": (
+        ("engine.snapshot.schedule", "self.stop_awaiting()", "pass"),
+        engine.test_an_awaited_snapshot_gives_way_if_somebody_needs_a_newer_one,
+        False,
     ),
     "a-shrunken-state-waits": (
         ("engine.space", " or 2 * keys < self._keys", ""),

@@ -111,6 +111,8 @@ class Requests(Sleeper):
     def _propose(self, request: _Request) -> None:
         request.is_proposed = True
         request.again_us = NEVER
+        if request.item.awaits_snapshot:
+            self._checkpoints.schedule.stop_awaiting()
         self._submit(Submit(request, 0, PACKED_CHECKPOINT, 1, self._now_us() + request.item.timeout_us))
 
     def _outcome(self, request: _Request) -> Outcome | None:
