@@ -58,20 +58,7 @@ def test_no_documented_field_metric_or_event_is_gone(docs):
     assert released - names_on(PAGE) <= BROKEN.keys()
 
 
-REMOVED = {
-    "replica.log(7)": "`log(7)`",
-    "replica.log(checkpoint=1)": "`checkpoint=`",
-    "replica.log('', of='disk')": "`of=`",
-    "replica.cursor": "`replica.cursor`",
-    "replica.log_id": "`replica.log_id`",
-    "epaxos.LogReader[int]": "`LogReader[int]`",
-    "epaxos.follow(None, checkpoint=1)": "`follow(checkpoint=…)`",
-    "epaxos.Call('id', 'add', {}).cursor": "`call.cursor`",
-    "session.propose(b'x')": "`session.propose` without `number`",
-    "session.last": "`session.last`",
-    "epaxos.DurableStateMachine": "`DurableStateMachine`",
-    "replica.config.raft": "`config.raft`",
-}
+REMOVED: dict[str, str] = {}
 """A call that the last manual shows -> words of its step in the changelog. Empty this after each release."""
 
 
