@@ -12,9 +12,9 @@ There are no links before that, so the hellos carry three steps:
 3. It *links* once each voter has shown that id, or once a peer links. A voter that comes back with another disk counts
    too. It joins as a learner, like any voter that has lost its disk.
 
-A cluster below `UNIQUE_ID_VERSION` has its name as its id, and may have begun with a majority. Its late sites take the
-id and the disks from any voter, and link at once. A new cluster gets such an id if a voter or its directory is older.
-A directory that stores it withdraws its agreement to newer cluster versions, or it would finish the peers' upgrade.
+An older cluster has its name as its id, and may have begun with a majority. Its late sites take the id and the disks
+from any voter, and link at once. A directory that stores such an id withdraws its agreement to newer cluster versions,
+or it would finish the peers' upgrade.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Final
 from epaxos.observe.health import BOOTSTRAPPING
 from epaxos.peers.hello import Hello, foreign
 from epaxos.peers.roster import Roster
-from epaxos.storage.identity import OLDEST_VERSION, UNIQUE_ID_VERSION, PeerRecord, PeerRecords, new_cluster_id
+from epaxos.storage.identity import OLDEST_VERSION, PeerRecord, PeerRecords, new_cluster_id
 
 NOT_YET: Final = "the new cluster waits for its other voters"
 """The refusal of a link before step 3. It is not a fault, so it is not logged."""
@@ -76,9 +76,6 @@ class Bootstrap:
             return ""
         if self.cluster_id:
             return self.cluster_id
-        has_older = any(each.proposal == each.cluster or not each.is_waiting for each in self._heard.values())
-        if has_older or self._peer_records.agreed < UNIQUE_ID_VERSION:
-            return self._me.cluster
         hellos = self._heard | {self._me.name: self._me}
         return new_cluster_id(hellos[name].disk for name in self._names)
 
@@ -124,8 +121,10 @@ class Bootstrap:
             return
         is_unique = cluster_id != self._me.cluster
         records = {name: PeerRecord(disk, incarnation=1) for name, disk in disks.items()}
-        if is_unique:  # so the cluster version rises even if a voter never links
-            records = {name: record.later(agreed=UNIQUE_ID_VERSION) for name, record in records.items()}
+        for name, each in self._heard.items():
+            if is_unique and each.is_waiting and name in records:
+                # A new cluster has no release to go back to. So its version rises even if this voter never links.
+                records[name] = records[name].later(agreed=each.newest)
         self._is_storing = True
         try:
             await self._peer_records.set_cluster_id(cluster_id)
@@ -168,9 +167,9 @@ class Bootstrap:
         return theirs is not None and name not in self._refused and theirs.is_initial_member and not theirs.home
 
     def _dissenting(self) -> list[str]:
-        """Return the voters that do not propose this replica's id. An older release proposes none, and takes any."""
+        """Return the voters that do not propose this replica's id."""
         proposal = self.proposal
-        return [name for name, each in self._heard.items() if each.is_waiting and each.proposal != proposal]
+        return [name for name, each in self._heard.items() if each.proposal != proposal]
 
     def _lacking_id(self) -> list[str]:
         """Return the voters whose directories may still be empty."""

@@ -14,8 +14,6 @@ from typing import Final, Protocol as Interface
 
 from epaxos.net.frames import Copy
 
-COPIES_SINCE: Final = 12
-"""A peer takes copies if its release knows this cluster version, which need not be in use."""
 BUDGET_BYTES: Final = 32 << 10
 """The most bytes that are copied between two pongs. So copies add at most 64 KiB a second to a busy link."""
 

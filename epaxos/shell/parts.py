@@ -37,7 +37,6 @@ from epaxos.machines.interface import (
     PlainLog,
     StateMachine,
 )
-from epaxos.machines.source import SOURCE_SINCE
 from epaxos.membership.changes import Changes
 from epaxos.membership.role import Joining, Membership
 from epaxos.membership.settings import SharedSettings
@@ -161,9 +160,9 @@ class Parts(abc.ABC):
         self.memory = MemoryLimit(config.limits.memory_bytes, log, has_default=can_delete)
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None
-        if self.hosted is not None:  # the engine hears of the version only after its replay
-            self.hosted.rise(mounted.peer_records.agreed)
         """The adapter through which the engine runs a program's own machine."""
+        if self.hosted is not None:  # the engine hears of the version only after its replay
+            self.hosted.rise(OLDEST_VERSION)
         self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
@@ -184,7 +183,7 @@ class Parts(abc.ABC):
         hello = _hello(config, mounted)
         roster = Roster(config, hello, mounted.peer_records, queue_bytes=limits.link_queue_bytes, delays_us=delays_us)
         peer_ports = [config.replica(name).peers_at] if isinstance(network, TcpNetwork) else []
-        self.exposure = Exposure(config, peer_ports, roster, log)
+        self.exposure = Exposure(config, peer_ports, log)
         self._open_inbox()
         self.engine = _engine(
             config,
@@ -325,10 +324,7 @@ class Parts(abc.ABC):
 
     def finish_upgrade(self, without: Collection[str]) -> str:
         """Begin to raise the cluster version. Return "", or a text that says what is in the way."""
-        why_not = self.exposure.why_not_to_finish(without)
-        if self.rollout is not None and self.cluster_version < SOURCE_SINCE:
-            why_not = why_not or self.rollout.why_not_to_finish(without, self.capabilities.differing)
-        return why_not or self.rollback_check.version.finish_upgrade(without)
+        return self.rollback_check.version.finish_upgrade(without)
 
     def is_time_disputed(self) -> bool:
         """See `ClusterClock.is_disputed`."""

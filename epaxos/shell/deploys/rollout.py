@@ -9,7 +9,7 @@ version.** `Rollout._late` has that rule, and says which replicas are members.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 
 import trio
@@ -164,22 +164,6 @@ class Rollout:
             in_force = self._applied.sessions.machine_version
             found.append(f"its code has machine_version {self._own}, but {in_force} is in force until {until}")
         return found
-
-    def why_not_to_finish(self, without: Collection[str], differing: Mapping[str, bytes]) -> str:
-        """Return the refusal of `finish-upgrade` while voters differ in a source, which it would pause for good.
-
-        `differing` is that of `PeerCapabilities`.
-        """
-        if not isinstance(machine := self._machine, DescribedMachine):
-            return ""
-        for peer in (each for each in self._roster.others() if each.name not in without):
-            why = machine.misfit(differing.get(peer.name, b""))
-            if not why and peer.report.revision not in (b"", machine.reported_revision()):
-                why = "it has another `run`"
-            if why:
-                remedy = "Give all voters the same source, and read what differs between sites from the environment"
-                return f"{peer.name} runs other code, which the upgrade would pause: {why}. {remedy}"
-        return ""
 
     def status(self) -> dict[str, Any]:
         """Return the fields for the status."""

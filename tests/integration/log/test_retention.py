@@ -9,7 +9,7 @@ import trio.testing
 
 import epaxos
 from epaxos import cli
-from epaxos.backup.file import FORMAT, MAGIC, open_backup, verify
+from epaxos.backup.file import open_backup, verify
 from epaxos.config import Config
 from epaxos.engine.apply import applied_log
 from epaxos.engine.snapshot.pins import PIN_US
@@ -18,7 +18,6 @@ from epaxos.engine.snapshot.store import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
 from epaxos.observe.health import Health
-from epaxos.storage.identity import NEWEST_VERSION
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import KIB, running, small, until
@@ -400,46 +399,3 @@ async def test_recover_fails_if_damage_cuts_a_history_that_is_to_be_whole(make_c
     assert cli.run(line) == (1 if log_bytes else 0)
     assert "has no intact copy" in capsys.readouterr().out
     assert verify(tmp_path / "backup")["complete"] == (not log_bytes)
-
-
-@pytest.fixture
-def unfinished_upgrade(monkeypatch):
-    for module in "engine.log.retained", "backup.file", "backup.recover":
-        monkeypatch.setattr(f"epaxos.{module}.HANDED_ON_SINCE", NEWEST_VERSION + 1)
-
-
-@pytest.mark.usefixtures("unfinished_upgrade")
-@pytest.mark.parametrize("log_bytes", [None, "all"])
-async def test_before_finish_upgrade_a_new_disk_gets_entries_only_if_it_retains_all(
-    autojump_clock, cluster_text, log_bytes
-):
-    async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
-        await count(cluster.replicas["CA"], 20)
-        await trio.sleep(5)
-        cluster.config = retaining(cluster.config, log_bytes)
-        cluster._machine_for = lambda name: Counter
-        await replace_disk(cluster, "IR")
-        ir = cluster.replicas["IR"]
-        assert ir.dispatcher.driver.engine.applied.compacted.sccs, "it has fetched a snapshot"
-        if log_bytes:
-            assert await outcomes(ir) == counted(20)
-        else:
-            assert not ir.dispatcher.driver.engine.checkpoints.snapshots.oldest, "the last release could not read them"
-
-
-@pytest.mark.usefixtures("unfinished_upgrade")
-@pytest.mark.parametrize("way", ["backup", "recover"])
-async def test_before_finish_upgrade_a_backup_of_everything_has_the_entries(make_config, tmp_path, way):
-    async def before(replica):
-        await count(replica, 3)
-        await replica.snapshot(fresh=True)
-        if way == "backup":
-            await replica.backup(file)
-
-    file = tmp_path / "backup"
-    await alone(config := retaining(make_config(1), "all"), tmp_path / "old", before)
-    if way == "recover":
-        epaxos.recover(tmp_path / "old", file)
-    assert file.read_bytes().startswith(MAGIC + bytes([FORMAT])), "the last release can restore its state"
-    restored = epaxos.restore(file, config, "CA", data=tmp_path / "new")
-    assert await alone(replace(config, cluster_id=restored["cluster_id"]), tmp_path / "new", outcomes) == counted(3)

@@ -222,15 +222,6 @@ async def test_late_site_does_not_finish_an_upgrade(autojump_clock, idle, monkey
     await until(lambda: idle.disks["IR"].agreed > OLDEST_VERSION)
 
 
-async def test_directory_of_an_older_release_gives_a_new_cluster_its_name_as_id(autojump_clock, idle):
-    idle.disks["VA"].agreed = OLDEST_VERSION
-    await idle.start()
-    assert await put(idle, "CA") == 1
-    await linked(idle)
-    assert ids(idle) == {idle.config.cluster}
-    assert [disk.agreed for disk in idle.disks.values()] == [OLDEST_VERSION] * 3
-
-
 @pytest.mark.parametrize("n", [1, 2])
 async def test_cluster_begins_on_the_same_directories_without_the_missing_site(tmp_path, cluster_text, n):
     ports = free_ports(6)

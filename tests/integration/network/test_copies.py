@@ -13,7 +13,6 @@ from trio.testing import MockClock
 
 from epaxos.config.security import Secret
 from epaxos.net.frames import Copy
-from epaxos.peers import links
 from epaxos.peers.connections import PING_EVERY_US
 from epaxos.peers.copies import BUDGET_BYTES, Merger
 from epaxos.runtime import system
@@ -73,15 +72,6 @@ async def test_few_writes_wait_for_the_repair_of_a_loss(autojump_clock: MockCloc
     await write(cluster, per_s=20, seconds=5)
     assert late(await write(cluster, per_s=20, seconds=10)) <= 10
     assert link(cluster, "copied_bytes") > link(cluster, "sent_bytes") / 2
-
-
-async def test_a_release_that_knows_no_copies_gets_none(
-    autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(links, "COPIES_SINCE", links.COPIES_SINCE + 1)
-    await start(cluster, 0.02)
-    assert late(await write(cluster, per_s=20, seconds=10)) > 40
-    assert not link(cluster, "copied_bytes")
 
 
 async def test_copies_begin_with_the_losses_and_end_after_them(autojump_clock: MockClock, cluster: Cluster) -> None:

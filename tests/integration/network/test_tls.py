@@ -492,7 +492,7 @@ async def test_warnings(
 ) -> None:
     config, out = secured(cluster.config, tmp_path, peers=mode, clients=mode), io.StringIO()
     log = Log("CA", out=out)
-    exposure = Exposure(config, [Address(host, 1)], Mock(), log)
+    exposure = Exposure(config, [Address(host, 1)], log)
     exposure.listening_for_clients([Mock(**{"socket.getsockname.return_value": (host, 2)})], has_password=True)
     with trio.move_on_after(1):
         await Tls(config, "CA", log).run()

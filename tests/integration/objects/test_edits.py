@@ -66,16 +66,6 @@ async def test_higher_version_fetches_the_state_if_it_has_missed_an_edit_of_the_
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("kind", ["object", "sqlite"])
-async def test_upgrade_is_not_finished_while_voters_differ_in_their_source(autojump_clock, kind):
-    async with open_bank(kind) as sites:
-        assert await sites.restart(EDITED, ["IR"])
-        driver = sites.replica("CA").dispatcher.driver
-        assert "IR runs other code" in driver.rollout.why_not_to_finish((), driver.capabilities.differing)
-        assert not driver.rollout.why_not_to_finish(["IR"], driver.capabilities.differing)
-
-
-@pytest.mark.trio
 async def test_read_that_changes_the_state_fails_and_leaves_no_trace(autojump_clock, monkeypatch):
     monkeypatch.setitem(SOURCES, "object", f"{SOURCES['object']}{PEEK}")
     async with open_bank("object", 1) as sites:

@@ -1,4 +1,4 @@
-"""Ports that strangers could use: the refused start, the upgrade of an open cluster, and the steps that close one."""
+"""Ports that strangers could use: the refused start, and the steps that close one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
 from epaxos.observe.log import Log
-from epaxos.security.exposure import CLOSED_VERSION
 from tests.conftest import WITHIN_S, ClusterText
 from tests.kit.operations.hosts import Host
 from tests.kit.operations.world import FILE, World
@@ -106,7 +105,6 @@ async def test_serve_clients_asks_for_its_own_password_or_else_that_of_the_file(
 async def test_serve_clients_refuses_and_closes_an_open_listener_of_a_new_cluster(
     remote: Remote, tmp_path: Path, cluster_text: ClusterText, voters: int
 ) -> None:
-    """One of three voters does not use the newest cluster version before it has met the others."""
     remote("127.0.0.2")
     async with opening(cluster_text(voters), tmp_path) as replica:
         listeners = await listen_on(Address("127.0.0.2", 0))
@@ -131,39 +129,9 @@ async def restart_all(world: World, head: str = "", tail: str = "") -> None:
     await result(world, "status", "--wait", 60)
 
 
-async def upgrade_an_open_cluster(world: World, remote: Remote, monkeypatch: pytest.MonkeyPatch) -> None:
-    world.is_calm = True
-    with monkeypatch.context() as older:
-        for module in ("epaxos.storage.directory", "epaxos.shell.parts"):
-            older.setattr(f"{module}.SCHEMA_VERSION", CLOSED_VERSION - 1)
-        await world.found(3)
-    remote()
-    await restart_all(world)
-
-
-@in_a_world
-async def test_finish_upgrade_refuses_until_every_open_replica_trusts_its_network(
-    world: World, remote: Remote, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await upgrade_an_open_cluster(world, remote, monkeypatch)
-    assert "can read and change all data" in await told(world, 0, "config", "check", FILE)
-    for number, host in enumerate(world.hosts):
-        assert re.search(BOTH_REMEDIES, await told(world, 1, "health"))
-        refusal = await told(world, 1, "finish-upgrade")
-        assert f"{' '.join(each.name for each in world.hosts[number:])} would not start again" in refusal
-        assert re.search(BOTH_REMEDIES, refusal)
-        assert {each.identity["agreed"] for each in world.hosts} == {CLOSED_VERSION - 1}
-        write(world, host, TRUSTED)
-        host.replica.signal.send_nowait(signal.SIGHUP)
-        await trio.sleep(2)
-    assert (await result(world, "finish-upgrade"))["cluster_version"] >= CLOSED_VERSION
-    await restart_all(world, TRUSTED)
-    assert (await result(world, "health", "--wait", 60))["login_off"] == [each.name for each in world.hosts]
-
-
 @in_a_world
 async def test_the_manual_closes_a_running_cluster_and_changes_its_key_without_a_failed_write(
-    world: World, remote: Remote, monkeypatch: pytest.MonkeyPatch
+    world: World, remote: Remote
 ) -> None:
     async def keep_writing() -> None:
         async with Client(FILE, password="PASSWORD") as client:
@@ -179,7 +147,12 @@ async def test_the_manual_closes_a_running_cluster_and_changes_its_key_without_a
             await stream.send_all(encode(words))
             return await stream.receive_some()
 
-    await upgrade_an_open_cluster(world, remote, monkeypatch)
+    world.is_calm = True
+    await world.found(3)
+    remote()
+    assert "can read and change all data" in await told(world, 0, "config", "check", FILE)
+    await restart_all(world, TRUSTED)
+    assert (await result(world, "health", "--wait", 60))["login_off"] == [each.name for each in world.hosts]
     assert await answer("AUTH", "default", "PASSWORD") == b"+OK\r\n"
     is_done = False
     async with trio.open_nursery() as nursery:
@@ -189,7 +162,6 @@ async def test_the_manual_closes_a_running_cluster_and_changes_its_key_without_a
         await restart_all(world, SECRETS)
         assert "whoever reaches" not in await told(world, 0, "health", "--wait", 60)
         assert (await answer("GET", "n")).startswith(b"-NOAUTH")
-        await result(world, "finish-upgrade")
 
         changed = SECRETS.replace(KEY, KEY[::-1])
         for head, tail in (SECRETS, OPTIONAL), (changed, OPTIONAL.replace("optional", "off")), (changed, OPTIONAL):
