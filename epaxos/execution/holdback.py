@@ -1,7 +1,6 @@
-"""An executor that takes SCCs back, so that execution can wait after a checkpoint until a database has committed.
+"""An executor that takes SCCs back, so that execution can wait between two of them (`Applier.must_wait`).
 
-Holding back the checkpoint's decision would not do. It executes only with its SCC, whose last decision may be any
-other, and the executor returns the later SCCs from the same call.
+Holding back decisions would not do. One decision may unblock any number of SCCs, which the executor returns together.
 """
 
 from __future__ import annotations
