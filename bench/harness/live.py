@@ -14,12 +14,12 @@ from epaxos.bench.harness.cell import CellError
 from epaxos.bench.harness.cluster import CONNECT_WITHIN_S
 from epaxos.bench.load.workload import KEYS_MAX
 from epaxos.client import Client
-from epaxos.client.access import Login
+from epaxos.client.access import Login, context_of_key
 from epaxos.config import Config
 from epaxos.net.encrypted import is_of_a_replica, members_in
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.security.certificates import client_context
-from epaxos.security.handshake import Unnamed
+from epaxos.security.handshake import PEER_KEY_NAME, Unnamed
 
 _ANSWER_WITHIN_S: Final = 15.0
 _POLL_S: Final = 0.25
@@ -34,6 +34,7 @@ class LiveReplica:
         self._address = config.replica(name).client
         self._config = config.only(name)
         self._login = Login(config)
+        self._of_key = context_of_key(config)
         self._tls = config.tls_files if config.client_tls in ("required", "mutual") else None
 
     def connect(self) -> socket.socket:
@@ -47,7 +48,9 @@ class LiveReplica:
         connection = socket.create_connection(self._address, CONNECT_WITHIN_S)
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if self._tls is not None:
+            if self._of_key is not None:
+                connection = self._of_key.wrap_socket(connection, server_hostname=PEER_KEY_NAME)
+            elif self._tls is not None:
                 context = client_context(self._tls, checks_host=checks_host)
                 connection = secured = context.wrap_socket(connection, server_hostname=self._address.host)
                 certificate = secured.getpeercert() or {}

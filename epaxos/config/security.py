@@ -56,11 +56,11 @@ class Secret:
         return found
 
 
-def read_peer_key(key: Secret) -> bytes:
-    """Return the value of `peer_key`. Raises ConfigError."""
+def read_peer_key(setting: str, key: Secret) -> bytes:
+    """Return the value of the setting `peer_key` or `next_peer_key`. Raises ConfigError."""
     if len(key.value) < PEER_KEY_BYTES_MIN:
         allowed = f"at least {PEER_KEY_BYTES_MIN} random characters, such as the output of `openssl rand -hex 32`"
-        raise BadValue(("peer_key",), "…", allowed)
+        raise BadValue((setting,), "…", allowed)
     return key.value
 
 

@@ -1,7 +1,8 @@
-"""The table of SECURITY.md: what each port gives a caller who lacks the file of `config new`."""
+"""The tables of SECURITY.md: what the file of `config new` leaves to a caller without it, and to a listener."""
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import logging
 import os
@@ -10,20 +11,23 @@ import socket
 import ssl
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
+import redis
 import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import config_new
 from epaxos.client.link import encode
-from epaxos.config import Address, Config
+from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
@@ -34,6 +38,7 @@ from tests.conftest import WITHIN_S
 pytestmark = pytest.mark.e2e
 
 ROOT: Final = Path(__file__).parents[2]
+DATA: Final = "salary of employee 7"
 COMMANDS: Final = (
     *("PING", "GET card", "SET card 1", "KEYS *", "FLUSHALL", "INFO", "HELLO 3", "SUBSCRIBE news", "CLIENT LIST"),
     *(
@@ -51,6 +56,10 @@ COMMANDS: Final = (
 class Tally(epaxos.Replicated):
     def __init__(self) -> None:
         self.count = 0
+
+    @epaxos.writes
+    def add(self, name: str) -> None:
+        self.count += 1
 
     @epaxos.reads
     def total(self) -> int:
@@ -126,7 +135,7 @@ def first_bytes(address: Address, sent: bytes, context: ssl.SSLContext | None = 
 
 def at_the_peer_port(config: Config) -> str:
     def with_key(key: bytes) -> ssl.SSLContext:
-        context = derived.__wrapped__(key, config.cluster, "XX").calling
+        context = derived.__wrapped__((key,), config.cluster, "XX").calling
         context.verify_mode = ssl.CERT_NONE
         return context
 
@@ -171,6 +180,107 @@ def test_security_md_has_the_table_of_what_strangers_get(tmp_path: Path, monkeyp
         with serving():
             cells = [way, at_the_peer_port(config), at_the_client_port(config), at_the_http_port(config)]
         table += f"| {' | '.join(cells)} |\n"
+    assert f"\n{table}\n" in (ROOT / "SECURITY.md").read_text(encoding="utf-8"), f"paste this into it:\n{table}"
+
+
+@contextmanager
+def listening_in(address: Address) -> Iterator[tuple[Address, bytearray]]:
+    """Yield the address of a relay to `address`, and the bytes that have crossed it."""
+    seen = bytearray()
+
+    def copy(source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                seen.extend(data)
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
+
+    def relay(caller: socket.socket) -> None:
+        with caller, suppress(OSError), socket.create_connection(address, WITHIN_S) as called:
+            (back := threading.Thread(target=copy, args=(called, caller), daemon=True)).start()
+            copy(caller, called)
+            back.join(WITHIN_S)
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=relay, args=(port.accept()[0],), daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        threading.Thread(target=accept, daemon=True).start()
+        try:
+            yield Address(*port.getsockname()), seen
+        finally:
+            port.shutdown(socket.SHUT_RDWR)
+
+
+def by_command(line: str, config: Config) -> None:
+    words = [*line.split(), "--set", f"replica.CA.client={config.replica('CA').client}"]
+    subprocess.run([sys.executable, "-m", "epaxos", *words], capture_output=True, check=True, timeout=WITHIN_S)
+
+
+def by_client(config: Config) -> None:
+    async def awaited(kind: Callable[[Config], epaxos.Client]) -> None:
+        async with kind(config) as kv:
+            await kv.set("card", DATA)
+
+    trio.run(awaited, epaxos.Client)
+    asyncio.run(awaited(epaxos.AsyncioClient))
+    with epaxos.SyncClient(config) as kv:
+        assert {kv.get("card") for _ in range(100)} == {DATA.encode()}  # so many reads open a second connection
+
+
+def by_endpoint(config: Config) -> None:
+    with epaxos.SyncClient(str(config.replica("CA").client), password=config.password) as kv:
+        kv.get("card")
+
+
+def by_redis(config: Config) -> None:
+    with redis.Redis(*config.replica("CA").client, password=config.password) as kv:
+        kv.get("card")
+
+
+def by_worker(config: Config) -> None:
+    with epaxos.connect(Tally, config) as tally:
+        tally.add(DATA)
+
+
+def by_peer(config: Config) -> None:
+    peer, client = (Address("127.0.0.1", port) for port in free_ports(2))
+    learner = ReplicaConfig(name="SG", peer=peer, client=client, read_replica=True)
+    config = replace(config, replicas=(*config.replicas, learner))
+    with epaxos.open_replica(config, "SG", Kv, data="SG", log=logging.getLogger("SG")) as replica:
+        assert any(DATA.encode() in entry.payload for entry in replica.log())
+
+
+def on_the_wire(program: Callable[[Config], None], port: str, config: Config) -> str:
+    with listening_in(getattr(config.replica("CA"), port)) as (address, seen):
+        program(replace(config, replicas=(replace(config.replica("CA"), **{port: address}),)))
+    secrets = {"the password": config.password, "`peer_key`": config.peer_key.value, "the data": DATA.encode()}
+    clear = " and ".join(name for name, secret in secrets.items() if secret in seen)
+    return clear or ("TLS" if seen.startswith(b"\x16\x03") else "no TLS")
+
+
+def test_security_md_has_the_table_of_what_a_listener_sees(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    table = "| program | port | a listener sees |\n|---|---|---|\n"
+    of_the_store = {
+        "`Client`, `SyncClient`, `AsyncioClient`": (by_client, "client"),
+        "`epaxos get`": (partial(by_command, "get card"), "client"),
+        "`epaxos status`": (partial(by_command, "status"), "client"),
+        "`epaxos backup`": (partial(by_command, "backup shop.backup"), "client"),
+        "another replica": (by_peer, "peer"),
+        "a native client without `peer_key`": (by_endpoint, "client"),
+        "a Redis client": (by_redis, "client"),
+    }
+    servers = {WAYS["`replicate(clients=True)`"]: {"`connect`": (by_worker, "client")}}
+    servers[WAYS["`epaxos replica`"]] = of_the_store
+    for number, (serving, programs) in enumerate(servers.items()):
+        (folder := tmp_path / str(number)).mkdir()
+        monkeypatch.chdir(folder)
+        config = configure()
+        with serving():
+            for name, (program, port) in programs.items():
+                table += f"| {name} | {port} | {on_the_wire(program, port, config)} |\n"
     assert f"\n{table}\n" in (ROOT / "SECURITY.md").read_text(encoding="utf-8"), f"paste this into it:\n{table}"
 
 

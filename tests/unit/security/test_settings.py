@@ -65,6 +65,7 @@ def test_secrets_come_from_files_and_variables(
         ("login.passwd=98765", "did you mean login.password"),
         ("login.pwd=98765", "unknown key login.pwd"),
         ("peer_key=98765-short", "at least 32 random characters"),
+        ("next_peer_key=98765" + "k" * 32, "absent without a `peer_key`"),
         ("peerkey=98765", "did you mean peer_key"),
         ("trusted_network=yes", "true or false"),
         ("pasword=98765", "did you mean password"),
@@ -129,11 +130,13 @@ def test_config_check_names_an_open_door(
     assert ("whoever reaches" in capsys.readouterr().err) == is_open
 
 
-def test_peer_key_in_a_file_is_read_and_checked_only_for_a_replica(
+def test_peer_key_in_a_file_is_read_and_checked_only_where_it_is_used(
     tmp_path: Path, cluster_text: ClusterText, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (file := tmp_path / "cluster.toml").write_text('peer_key = { file = "key" }\n' + cluster_text())
-    Client(file)
+    Config.load(file)
+    with pytest.raises(ConfigError, match=r"cannot read the secret.*Without that line in its file"):
+        Client(file)
     for length, code in (31, 2), (32, 0):
         (tmp_path / "key").write_text("k" * length + "\n")
         assert run(["config", "check", str(file), "--as", "CA"]) == code
