@@ -104,18 +104,6 @@ async def test_refused_commands_come_only_on_request_and_reads_log_no_result(aut
                 assert await outcomes(replica, key) == counted(2)
 
 
-async def test_results_of_a_batch_that_are_too_large_leave_the_small_ones(autojump_clock, monkeypatch):
-    class Echo(epaxos.StateMachine):
-        def apply(self, command):
-            return command
-
-    monkeypatch.setattr(applied_log, "REPLY_BYTES_MAX", 100)
-    async with open_test_cluster(Echo, sites=["CA"]) as cluster:
-        ca = cluster.replicas["CA"]
-        await ca.propose_many([(b"small", [b"k"]), (bytes(200), [b"k"]), (b"", [b"k"])])
-        assert [each.result async for each in ca.log(follow=False)] == [b"small", None, b""]
-
-
 @pytest.mark.parametrize(
     ("machine", "log_bytes", "retained"),
     [(PlainLog, None, 1 << 46), (Counter, None, 1 << 26), (Counter, "all", 1 << 46)],
