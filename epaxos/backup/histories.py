@@ -14,6 +14,7 @@ from epaxos.backup.file import Progress
 from epaxos.backup.rerun import Copy
 from epaxos.backup.survivors import Survivor, blaming
 from epaxos.engine.apply.applied_log import LoggedBatch
+from epaxos.engine.log.fetched import Loss
 from epaxos.engine.log.history import History
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
@@ -40,6 +41,9 @@ class Histories:
             progress(f"checking the history: checkpoint {self.first}")
         self.is_cut = any(_before(self.first, held))
         """True if damage, and not retention, is why the history begins at `first`."""
+        losses = {history.loss for _, history, _ in held if history.first_checkpoint == self.first}
+        self.is_short = self.first > 0 and Loss.RETENTION not in losses
+        """True if the survivors lack the entries before `first`, although no limit has deleted them."""
         self.doubted = sorted({name for name, history, first, _ in self._chosen if first < history.doubted_before})
         """The survivors that give results which a diverged state may have computed."""
 
