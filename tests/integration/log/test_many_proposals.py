@@ -3,6 +3,7 @@
 import pickle
 import random
 from functools import partial
+from unittest import mock
 
 import pytest
 import trio
@@ -170,3 +171,48 @@ async def test_lists_that_share_a_session_get_true_outcomes(autojump_clock, monk
             else:
                 assert isinstance(outcome, epaxos.Unknown) or command not in found
                 assert retry_s < 300 or len(command) > 2_000_000, outcome
+
+
+def open_sessions(replica):
+    return replica.status()["sessions"]
+
+
+async def give_up(replica, times, after_s):
+    """Send a list every 10 ms, and cancel each."""
+
+    async def call(number):
+        with trio.move_on_after(after_s):
+            await replica.propose_many([(b"gone", [b"%d" % number])] * 2, retry_s=30)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(times):
+            nursery.start_soon(call, number)
+            await trio.sleep(0.01)
+
+
+async def test_sessions_of_cancelled_lists_are_used_again_without_a_barrier(autojump_clock, monkeypatch):
+    monkeypatch.setattr("epaxos.shell.calls.abandoned.pack_end", None)
+    async with open_test_cluster(History, round_trip_ms=140) as cluster:
+        ca = cluster.replicas["CA"]
+        await give_up(ca, 500, after_s=0.1)
+        await trio.sleep(1)
+        before = len(await applied(ca))
+        assert before > 500 and open_sessions(ca) < 50
+        assert await ca.propose_many(rows(3), retry_s=30) == [b"%d" % (before + at) for at in (1, 2, 3)]
+        monkeypatch.undo()
+
+
+async def test_sessions_whose_copies_never_come_are_ended_before_they_fill_the_table(autojump_clock):
+    async with open_test_cluster(History, round_trip_ms=140, limits={"sessions": 60}) as cluster:
+        ca = cluster.replicas["CA"]
+        for _ in range(100):
+            await ca.propose_many(rows(1), retry_s=30)
+            with trio.CancelScope() as scope, mock.patch.object(ca.dispatcher, "ask_many", partial(lose, scope)):
+                await ca.propose_many(rows(1), retry_s=30)
+            assert open_sessions(ca) <= 10
+        assert len(await applied(ca)) == 100
+
+
+async def lose(scope, pieces):
+    scope.cancel()
+    await trio.sleep_forever()
