@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from statistics import fmean, median
 from typing import Annotated, Any, Final
 
 import click
@@ -68,8 +67,6 @@ class CheckpointResult:
 class EmbeddedTail(Tail):
     """The outcome of the load on an embedded machine."""
 
-    mean_p50_us: float
-    """The mean of the sites' medians."""
     p99_interval: tuple[int, int] | None
     """The ends of the 95 % confidence interval of p99."""
 
@@ -131,7 +128,6 @@ def _embedded(options: CheckpointOptions, protocol: str, progress: Callable[[str
         commands=len(samples),
         took_us=tuple(percentile(sorted(in_order_us), share) for share in SHARES),
         slowest_us=max(in_order_us),
-        mean_p50_us=fmean(median(us for at, us in samples if at == site) for site in dict(samples)),
         p99_interval=percentile_interval(in_order_us, 0.99),
     )
 

@@ -35,7 +35,7 @@ class ThroughputOptions:
         tuple[int, ...], Flag("Numbers of clients.", parse=partial(numbers, "--clients", kind=int), metavar="N,N,…")
     ] = (1, 8, 64, 256, 1024)
     seconds: Annotated[float, Flag("Measured time for each step.", Amount(0.1, 600))] = 2.0
-    conflict: Annotated[float, Flag("Percent on one key.", PERCENT)] = 0.0
+    conflict: Annotated[float, Flag("Percent on one key.", PERCENT, "--conflicts --conflict")] = 0.0
     protocols: Annotated[tuple[str, ...], SEVERAL_PROTOCOLS] = BASELINES
     seed: Annotated[int, Flag("Seed of the keys.")] = 1
 
@@ -147,7 +147,7 @@ def throughput(**chosen: Any) -> ThroughputOptions:
     Example: epaxos bench throughput --clients 1,64,1024 --seconds 5
     """
     if chosen["conflict"] in (0, 1):
-        warn_unused("unless --conflict lies between 0 and 100", "seed")
+        warn_unused("unless --conflicts lies between 0 and 100", "seed")
     return ThroughputOptions(**chosen)
 
 

@@ -22,10 +22,11 @@ from epaxos.bench.harness import processors, sites
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.sites import Measured, SiteResult
 from epaxos.bench.load import open_loop, pipelined, schedule as load
-from epaxos.bench.load.placement import FIXED_WITHIN_US, Placement
-from epaxos.bench.load.settling import Settling
+from epaxos.bench.load.placement import Placement
+from epaxos.bench.load.settling import Settling, fixed_quorum_within_us
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
+from epaxos.engine.submission import Limits
 from epaxos.errors import EpaxosError
 from epaxos.observe.health import why_not_ready
 from epaxos.protocols.registry import spec_of
@@ -138,8 +139,8 @@ async def run_cell(
 async def prepare(
     cluster: LocalCluster, matrix: Matrix, progress: Progress, doubt: Doubt = refuse
 ) -> dict[str, dict[str, int]]:
-    """Wait until a started cluster serves, under its preferred leader. Return the result of `check_links`."""
-    await cluster.wait_ready(within_s=READY_WITHIN_S)
+    """Wait until a new cluster has its preferred leader or its fixed quorum. Return the result of `check_links`."""
+    await await_fixed_quorum(cluster, matrix, progress)
     progress("measuring the links")
     links_us = await check_links(cluster, matrix, doubt)
     wanted = range(len(matrix.sites)) if cluster.spec.leader is None else [matrix.index(cluster.spec.leader)]
@@ -168,10 +169,12 @@ async def settle(cluster: LocalCluster, longest_rtt_us: int, progress: Progress)
         await trio.sleep(_POLL_S)
 
 
-async def idle(cluster: LocalCluster, progress: Progress) -> None:
-    """Leave a new cluster without load until it has a fixed quorum, if its protocol wants one. Raises ClusterError."""
-    with trio.move_on_after(FIXED_WITHIN_US / 1e6):
-        for site in cluster.spec.names if spec_of(cluster.spec.protocol).core else ():
+async def await_fixed_quorum(cluster: LocalCluster, matrix: Matrix, progress: Progress) -> None:
+    """Wait until a new cluster is ready, and has its fixed quorum if it wants one. Raises ClusterError."""
+    await cluster.wait_ready(within_s=READY_WITHIN_S)
+    within_us = fixed_quorum_within_us(cluster.spec.protocol, Limits.of(**cluster.spec.limits).hold_ms, matrix)
+    with trio.move_on_after(within_us / 1e6):
+        for site in cluster.spec.names if within_us else ():
             progress("waiting for the choice of a fixed quorum")
             await cluster.wait_until(
                 site, lambda _, status: status["detail"].get("core"), within_s=READY_WITHIN_S, what="answer"

@@ -87,6 +87,20 @@ class SiteResult:
         return asdict(self) | {"ratio": self.ratio, "near_bound": self.near_bound}
 
 
+class Whole(NamedTuple):
+    """The execution of the commands of all sites together, in microseconds. A figure with too few samples is None."""
+
+    p50: int | None
+    p99: int | None
+    mean: float | None
+
+    @classmethod
+    def of(cls, tallies: Iterable[Tally]) -> Whole:
+        """Return the figures of the answered commands of these sites."""
+        ascending_us = sorted(us for tally in tallies for us in tally.ascending_us())
+        return cls(percentile(ascending_us, 0.50), percentile(ascending_us, 0.99), _mean(ascending_us))
+
+
 class Measured(NamedTuple):
     """The raw data of one site: the round trips before the load, in microseconds by peer, the outcomes of its clients'
     commands, and the status of its replica after the load."""
@@ -169,14 +183,19 @@ class _Figure(NamedTuple):
     shown: Callable[[float | None], str] = tables.ms
 
 
-def render(sites: Sequence[SiteResult], protocol: str, raft_leader: str) -> str:
-    """Return the table in milliseconds: a row for each site, the mean over the sites, and the verdict."""
+def render(sites: Sequence[SiteResult], whole: Whole, protocol: str, raft_leader: str) -> str:
+    """Return the table in milliseconds: a row for each site, one for all their commands, and the verdict."""
     figures = _figures(sites, protocol, raft_leader)
     titles = [Column("site", right=False), Column("waits\nfor", right=False), *(Column(each.title) for each in figures)]
     rows = [[site.site, site.edge, *(each.shown(each.value(site)) for each in figures)] for site in sites]
-    means = [each.shown(_mean([each.value(site) for site in sites])) for each in figures]
-    table = tables.render(titles, rows, foot=[["mean", "", *means]])
-    return "\n".join([table, "", *_notes(sites), "", _verdict(sites, protocol)])
+    together = {"execution\np50": tables.ms(whole.p50), "execution\np99": tables.ms(whole.p99)}
+    table = tables.render(titles, rows, foot=[["all", "", *(together.get(each.title, "") for each in figures)]])
+    means = (
+        f"The mean execution takes {tables.ms(whole.mean)} ms. The computed means are"
+        f" {tables.ms(_mean([site.optimum_us for site in sites]))} for the optimum, and"
+        f" {tables.ms(_mean([site.raft_us for site in sites]))} for Raft from {raft_leader}."
+    )
+    return "\n".join([table, "", means, *_notes(sites), "", _verdict(sites, protocol)])
 
 
 def _figures(sites: Sequence[SiteResult], protocol: str, raft_leader: str) -> list[_Figure]:

@@ -57,6 +57,7 @@ class _Run:
             leader=None if leader is None else matrix.index(leader),
         )
         self.bench.run_until(LINKS_UP_US)
+        self.bench.await_fixed_quorum()
         self.bench.settle()
         self.start_us = self.bench.now_us
         self.zero_us = self.start_us + round(WARMUP_S * 1e6)

@@ -12,6 +12,8 @@ from operator import itemgetter
 from random import Random
 from typing import Final, NamedTuple
 
+from epaxos.bench.load import ycsb
+
 NOT_APPLIED: Final = frozenset({"BUSY", "REJECTED", "NOQUORUM", "MISCONF", "OOM"})
 """The error codes of a command that was certainly not applied."""
 
@@ -41,6 +43,8 @@ class Shape:
     """The exponent by which the other keys are drawn from `zipf_keys` that all sites share: the weight of the k-th is
     1/k to this power. With None each client has keys of its own."""
     zipf_keys: int = 10_000
+    scrambled: bool = False
+    """True if those keys are drawn as `ycsb.record` does, which has its own exponent."""
     key_space: int = 1 << 40
     """The number of private keys of each client. With few of them a client conflicts with itself."""
     read_share: float = 0.0
@@ -119,12 +123,15 @@ def _zipf_sums(exponent: float, keys: int) -> list[float]:
 
 def zipf_ranks(shape: Shape, rng: Random, count: int) -> list[int]:
     """Draw different ranks of the shared keys. A rank that is drawn twice gives way to the next free one."""
-    sums = _zipf_sums(shape.zipf, shape.zipf_keys)
     ranks: list[int] = []
     for _ in range(count):
-        rank = bisect(sums, rng.random() * sums[-1], hi=len(sums) - 1)
+        if shape.scrambled:
+            rank = ycsb.record(rng.random(), shape.zipf_keys)
+        else:
+            sums = _zipf_sums(shape.zipf, shape.zipf_keys)
+            rank = bisect(sums, rng.random() * sums[-1], hi=len(sums) - 1)
         while rank in ranks:
-            rank = (rank + 1) % len(sums)
+            rank = (rank + 1) % shape.zipf_keys
         ranks.append(rank)
     return ranks
 

@@ -64,6 +64,11 @@ def percentile(ascending: Sequence[int], share: float) -> int | None:
     return None if position is None else ascending[position]
 
 
+def quantile(ascending: Sequence[int], share: float) -> int | None:
+    """As `percentile`, however few the samples."""
+    return ascending[math.ceil(round(len(ascending) * share, 6)) - 1] if ascending else None
+
+
 def percentile_interval(in_order: Sequence[int], share: float) -> tuple[int, int] | None:
     """Return the 95 % confidence interval of a high quantile of samples in the order of time, or None with too few.
 

@@ -6,28 +6,39 @@ import csv
 import io
 import math
 import re
+import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from operator import attrgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from epaxos.bench.load.conflicts import contended_writes
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import COMMANDS_MAX, KEYS_MAX, CellLoad, Schedule
 from epaxos.config.text_file import decode
 from epaxos.errors import ConfigError
+from epaxos.terminal.tables import per_s
 from epaxos.topology.cells import ZIP, number
-from epaxos.topology.matrix import nearest, position
+from epaxos.topology.matrix import Matrix, nearest, position
 
 COLUMNS: Final = ("at_ms", "site", "op", "keys")
 OPS: Final = {"read": Kind.READ, "write": Kind.WRITE, "read-then-write": Kind.READ_THEN_WRITE}
 SECONDS_MAX: Final = 86_400
 """The longest trace. A longer one probably has another unit than milliseconds."""
+BYTES_MAX: Final = 1 << 30
 
 _SECOND_US: Final = 1_000_000
+_CHUNK_BYTES: Final = 1 << 20
+_KEY_SHOWN: Final = 60
+_UNITS: Final = {"seconds": 1, "microseconds": 10**6, "nanoseconds": 10**9}
+"""Other units of Unix time -> their number in a second."""
+_DATES_FROM_S: Final = 1_000_000_000
+"""A Unix time from here (2001) until tomorrow is the date of a log."""
 _SEPARATORS: Final = ",;\t|"
 _TITLES_WITHIN: Final = 100
 """The row of titles is looked for in this many lines. Those above it are a heading."""
@@ -35,8 +46,6 @@ _ROUNDED: Final = re.compile(r"[0-9](?:[.,]([0-9]+))?e\+?([0-9]{1,3})", re.IGNOR
 _SHORTENED: Final = re.compile(r"[1-9](?:\.[0-9])?e\+0[5-7]")
 """R writes a round number so, such as 1e+05. It has lost no digits."""
 _LIST: Final = re.compile(r"[,;|]")
-_NO_KEY: Final = re.compile(r"^(?:-|#?n/a|null|nan|none|#[a-z/0]+[!?])$|[0-9]\.[0-9]+e\+[0-9]", re.IGNORECASE)
-"""Words for no value, and long numbers that a spreadsheet has rounded. Taken as keys, they would invent conflicts."""
 
 
 class _Row(NamedTuple):
@@ -55,11 +64,23 @@ class TraceLoad(CellLoad):
 
     commands: Mapping[str, Sequence[Arrival]] = field(compare=False, repr=False)
     """Each site with commands -> its commands in order of time."""
+    contended: Mapping[str, int] = field(compare=False, repr=False)
+    """Site -> the number of its writes that are contended. `hot_share` is their share of all writes."""
 
     def __str__(self) -> str:
-        count = sum(self.counts.values())
-        parts = [f"{count:,} in all", f"{100 * self.read_share:.3g} % reads", f"values of {self.value_bytes:,} bytes"]
-        return ", ".join(parts + [f"one {self.connection} connection a site"] * bool(self.connection))
+        """Return a summary in which a wrong unit of time shows, and so does a mark for "no key" such as `NA`."""
+        every = [each for own in self.commands.values() for each in own]
+        span_us = max(each.at_us for each in every) - min(each.at_us for each in every)
+        ((key, uses),) = Counter(key for each in every for key in each.keys).most_common(1)
+        parts = [f"{len(every):,} commands in {span_us / _SECOND_US:,.6g} s"]
+        if span_us:
+            parts.append(f"{per_s(len(every) * _SECOND_US / span_us)} a second")
+        parts += [f"{100 * self.read_share:.3g} % reads", f"values of {self.value_bytes:,} bytes"]
+        parts += [f"one {self.connection} connection a site"] * bool(self.connection)
+        return (
+            f"{', '.join(parts)}. The hottest key, {key.decode()[:_KEY_SHOWN]!r}, is in {100 * uses / len(every):.3g} %"
+            f" of the commands, and {100 * self.hot_share:.3g} % of the writes conflict with another site's"
+        )
 
     @property
     def counts(self) -> dict[str, int]:
@@ -71,7 +92,11 @@ class TraceLoad(CellLoad):
         """As `CellLoad.kinds`."""
         return {site: Counter(each.kind for each in own) for site, own in self.commands.items()}
 
-    def offered_per_s(self, sites: int) -> float:
+    def hot_share_at(self, site: str) -> float:
+        """As `CellLoad.hot_share_at`."""
+        return self.contended.get(site, 0) / max(1, self.kinds[site].total() - self.kinds[site][Kind.READ])
+
+    def offered_per_s(self, sites: Collection[str], shares: Mapping[str, float]) -> float:
         """As `CellLoad.offered_per_s`."""
         return sum(self.counts.values()) / self.seconds
 
@@ -89,31 +114,49 @@ class TraceLoad(CellLoad):
         return plans
 
 
-def read_trace(path: Path, sites: Sequence[str], *, clients: int, **settings: Any) -> TraceLoad:
+def read_trace(path: Path, matrix: Matrix, *, clients: int, **settings: Any) -> TraceLoad:
     """Return the load in a file, with further `settings` of `CellLoad`. Raises ConfigError, which names the line."""
     try:
-        data = path.read_bytes()
-        if data.startswith(ZIP):
-            raise ConfigError("a workbook or an archive: save the table as CSV")
-        commands = _commands(decode(data), sites)
+        commands = _commands(_text(path), matrix.sites)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
+    except MemoryError:
+        raise ConfigError(f"{path}: too long for the memory of this host: replay a part of it") from None
+    contended = contended_writes(commands, in_flight_us=fmean(map(max, matrix.rtt_us)) / 2)
     kinds = Counter(each.kind for own in commands.values() for each in own)
     each_second = Counter((site, each.at_us // _SECOND_US) for site, own in commands.items() for each in own)
     return TraceLoad(
         commands=commands,
+        contended=contended,
         name=path.name,
         seconds=1 + max(second for _, second in each_second),
         clients=clients,
         rate_per_s=max(each_second.values()) / clients,
-        hot_share=0.0,
+        hot_share=contended.total() / max(1, kinds.total() - kinds[Kind.READ]),
         read_share=kinds[Kind.READ] / kinds.total(),
         read_first=Kind.READ_THEN_WRITE in kinds,
         keys=max(1 + len(each.more) for own in commands.values() for each in own),
         **settings,
     )
+
+
+def _text(path: Path) -> str:
+    """Return the text of a file or a pipe. Its size is checked as it is read, since its rows take far more memory."""
+    data = bytearray()
+    lines = 0
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            data += chunk
+            lines += chunk.count(b"\n") or chunk.count(b"\r")
+            if data.startswith(ZIP):
+                raise ConfigError("a workbook or an archive: save the table as CSV")
+            if lines > COMMANDS_MAX + _TITLES_WITHIN or len(data) > BYTES_MAX:
+                raise ConfigError(
+                    f"a trace has at most {COMMANDS_MAX:,} rows and {BYTES_MAX:,} bytes: replay a part of it"
+                )
+    return decode(bytes(data))
 
 
 def _commands(text: str, sites: Sequence[str]) -> dict[str, list[Arrival]]:
@@ -125,6 +168,7 @@ def _commands(text: str, sites: Sequence[str]) -> dict[str, list[Arrival]]:
     if not rows:
         raise ConfigError(f"no commands below the titles in line {line}")
     times_us = _times_us(rows, separator)
+    _refuse_other_units(rows[times_us.index(min(times_us))], min(times_us) / 1_000)
     first_us = min(times_us) // _SECOND_US * _SECOND_US
     if max(times_us) - first_us >= SECONDS_MAX * _SECOND_US:
         first, last = (rows[times_us.index(end(times_us))] for end in (min, max))
@@ -136,6 +180,16 @@ def _commands(text: str, sites: Sequence[str]) -> dict[str, list[Arrival]]:
     for at_us, (_, _, site, kind, (key, *more)) in zip(times_us, rows, strict=True):
         commands[site].append(Arrival(at_us - first_us, key, False, tuple(more), kind))
     return {site: sorted(own, key=attrgetter("at_us")) for site, own in commands.items() if own}
+
+
+def _refuse_other_units(first: _Row, number: float) -> None:
+    """Raise ConfigError if the earliest time is a recent date in another unit, and does not say `ms` itself."""
+    for unit, each_second in () if first.time.endswith("ms") else _UNITS.items():
+        if _DATES_FROM_S <= number / each_second <= time.time() + SECONDS_MAX:
+            raise ConfigError(
+                f"line {first.line}: {first.time} is a Unix time in {unit}, and at_ms takes milliseconds: convert the"
+                f" times. If they are milliseconds, write this one as '{first.time} ms'"
+            )
 
 
 def _titles(file: io.StringIO) -> tuple[int, str, list[str]]:
@@ -176,12 +230,10 @@ def _rows(file: io.StringIO, above: int, separator: str, titles: list[str], site
     columns = [titles.index(name) for name in COLUMNS]
     cell_at = titles.index("cell") if {"cell", "protocol"} <= {*titles} else None  # a file of `--samples`
     runs: set[str] = set()
-    for count, (line, cells) in enumerate(_cells(file, above, separator), 1):
+    for line, cells in _cells(file, above, separator):
         if cells[0].startswith("# ") or [cell.lower() for cell in cells] == titles:  # as where files were joined
             continue
         try:
-            if count > COMMANDS_MAX:
-                raise ConfigError(f"a trace has at most {COMMANDS_MAX:,} commands")
             if len(cells) > len(titles):
                 raise ConfigError(
                     f"{len(cells)} cells for {len(titles)} titles: separate keys by spaces, and write a decimal point"
@@ -205,8 +257,8 @@ def _keys(cell: str) -> list[bytes]:
     keys = dict.fromkeys(cell.split())
     if not 1 <= len(keys) <= KEYS_MAX:
         raise ConfigError(f"{len(keys)} keys: a command has 1 to {KEYS_MAX}")
-    if _NO_KEY.search(cell) or "\n" in cell:
-        raise ConfigError(f"{cell[:80]!r} does not look like keys: write them in full, and separate them by spaces")
+    if "\n" in cell:
+        raise ConfigError(f"{cell[:80]!r} has several lines: separate keys by spaces")
     if found := _LIST.search(cell):
         raise ConfigError(
             f"{cell[:80]!r} may be one key or several: separate keys by spaces, or write {quote(found[0])} for a"

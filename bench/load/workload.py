@@ -9,12 +9,13 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from random import Random
 from typing import Any, Final
 
+from epaxos.bench.load import ycsb
 from epaxos.bench.load.schedule import Arrival, Kind, Shape, draw, zipf_ranks
 from epaxos.errors import ConfigError
 
@@ -28,12 +29,12 @@ _FILL_BYTES: Final = 100_000
 _FILL_EVERY_US: Final = 50_000
 _LANES_MAX: Final = 200
 
-_RECORDS: Final = {"zipf": 0.99, "value_bytes": 1_000}
+_RECORDS: Final = {"zipf": ycsb.EXPONENT, "scrambled": True, "value_bytes": 1_000}
 YCSB: Final[dict[str, dict[str, Any]]] = {
     "ycsb-a": _RECORDS | {"read_share": 0.5},
     "ycsb-b": _RECORDS | {"read_share": 0.95},
     "ycsb-c": _RECORDS | {"read_share": 1.0},
-    "ycsb-d": _RECORDS | {"read_share": 0.95, "latest": True},
+    "ycsb-d": _RECORDS | {"read_share": 0.95, "latest": True, "scrambled": False},
     "ycsb-f": _RECORDS | {"read_share": 0.5, "read_first": True},
 }
 """The fields of `CellLoad` for YCSB's core workloads. E needs range scans, which the store does not have."""
@@ -56,6 +57,7 @@ class CellLoad:
     hot_share: float = 0.02
     zipf: float | None = None
     zipf_keys: int = 10_000
+    scrambled: bool = False
     read_share: float = 0.0
     read_first: bool = False
     latest: bool = False
@@ -81,7 +83,8 @@ class CellLoad:
     def __str__(self) -> str:
         parts = [f"{100 * self.hot_share:g} % conflicts"]
         if self.zipf is not None:
-            parts = [f"Zipf {self.zipf:g} over {'the newest ' * self.latest}{self.zipf_keys:,} keys"]
+            keys = f"{'the newest ' * self.latest}{self.zipf_keys:,} keys"
+            parts = [f"{'scrambled ' * self.scrambled}Zipf {self.zipf:g} over {keys}"]
         parts += [f"{100 * self.read_share:g} % reads", *["each write after a read"] * self.read_first]
         parts += [f"values of {self.value_bytes:,} bytes", *[f"{self.keys} keys a command"] * (self.keys > 1)]
         parts += [f"{self.burst} times the rate in the first second of each seed"] * (self.burst > 1)
@@ -92,6 +95,10 @@ class CellLoad:
     def kinds(self) -> Mapping[str, Counter[Kind]]:
         """Site -> its number of commands of each kind. Empty if all sites have the same mix."""
         return {}
+
+    def hot_share_at(self, site: str) -> float:
+        """Return the share of a site's writes that are on a hot key."""
+        return self.hot_share
 
     @property
     def seed_us(self) -> int:
@@ -113,6 +120,7 @@ class CellLoad:
             hot_key=HOT_KEY.encode(),
             zipf=self.zipf,
             zipf_keys=self.zipf_keys,
+            scrambled=self.scrambled,
             read_share=self.read_share,
             read_first=self.read_first,
             value_bytes=self.value_bytes,
@@ -120,9 +128,9 @@ class CellLoad:
             lanes=math.ceil(min(_LANES_MAX, 4 + busiest_second)),
         )
 
-    def offered_per_s(self, sites: int) -> float:
-        """Return the mean rate of this number of sites together."""
-        return sites * self.shape(self.seconds).commands / self.seconds
+    def offered_per_s(self, sites: Collection[str], shares: Mapping[str, float]) -> float:
+        """Return the mean rate of these sites together, in the `schedule` of the same arguments."""
+        return sum(self._at(site, sites, shares).shape(self.seconds).commands for site in sites) / self.seconds
 
     def check(self, sites: int) -> None:
         """Raise ConfigError if the schedule for this number of sites is too long."""
@@ -136,7 +144,7 @@ class CellLoad:
         With `shares`, the sites together offer as much as without, and each has its share of that and of the clients.
         """
         self.check(len(sites))
-        plans = {site: (self._scaled(len(sites) * shares[site]) if shares else self)._plan(site) for site in sites}
+        plans = {site: self._at(site, sites, shares)._plan(site) for site in sites}
         if self.latest:
             self._read_latest(plans)
         if self.read_share or self.read_first:
@@ -158,8 +166,11 @@ class CellLoad:
                 rest[site].append(client[at:])
         return fill, rest
 
-    def _scaled(self, factor: float) -> CellLoad:
-        """Return a multiple of this load, whose clients keep about their rate."""
+    def _at(self, site: str, sites: Collection[str], shares: Mapping[str, float] | None) -> CellLoad:
+        """Return the load of one site. With `shares`, its clients are more or fewer, and keep about their rate."""
+        if not shares:
+            return self
+        factor = len(sites) * shares[site]
         clients = max(1, round(self.clients * factor))
         return replace(self, clients=clients, rate_per_s=self.rate_per_s * self.clients * factor / clients)
 

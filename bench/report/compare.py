@@ -18,14 +18,14 @@ from epaxos.bench.report.findings import (
     doubts,
     ends,
     flaws,
-    per_s,
+    in_voters,
     real_or_virtual,
     saturation,
     verdict,
 )
 from epaxos.bench.report.page import bullets, folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.terminal.tables import ms
+from epaxos.terminal.tables import ms, per_s
 
 _DETAILED_MAX: Final = 3
 """With more loads than this, a page has the charts of only the first load of each workload."""
@@ -39,13 +39,17 @@ _REGIONS: Final = dict.fromkeys(("gryff5", "epaxos5", "sosp13"), _FIVE)
 def section(result: Result) -> Iterator[str | Chart]:
     """Yield the chart and its finding, the wins of Raft, all cells, and the curves."""
     found = Findings(result)
-    subject = _subject(found)
+    subject = _subject(found) + f", {in_voters(found.sizes)}" * bool(found.weights)
     yield f"<h2>{html.escape(subject)}. {html.escape(real_or_virtual(result))}</h2>"
     first, *others = found.loads
     yield from (by_site(found, first, kind) for kind in found.loads[first][0]["kinds"])
     yield from _finding(found)
+    yield from map(paragraph, found.trace())
+    if found.is_by_size:
+        yield "<h3>By the number of voters</h3>"
+        yield table(*found.by_size())
     yield paragraph(found.method(), "dim")
-    if any(verdict(ours, raft, kind, "p50") for _, kind, ours, raft in found.duels()):
+    if any(verdict(ours, raft, kind, found.middle) for _, kind, ours, raft in found.duels()):
         yield from _wins_of_raft(found)
     yield "<h3>Every cell</h3>"
     yield table(*found.latencies())
@@ -55,7 +59,7 @@ def section(result: Result) -> Iterator[str | Chart]:
     details = [(load, by_site(found, load, kind)) for load in others for kind in found.loads[load][0]["kinds"]]
     details += [(load, distribution(found, load)) for load in found.loads]
     details += [(load, chart) for load in found.loads for chart in timelines(found, load)]
-    firsts = {cells[0]["keys"]: load for load, cells in reversed(found.loads.items())}.values()
+    firsts = {(cells[0]["keys"], cells[0]["size"]): load for load, cells in reversed(found.loads.items())}.values()
     shown = found.loads if len(found.loads) <= _DETAILED_MAX else firsts
     yield from (replace(chart, is_on_page=load in shown) for load, chart in details)
     yield folded("The median at each site", table(*found.sites()))
@@ -173,9 +177,14 @@ def timelines(found: Findings, load: str) -> Iterator[Chart]:
 
 def curves(found: Findings) -> Iterator[Chart]:
     """Yield latency by conflict rate, workload, offered load, disk and links, where the result has several of them."""
+    for size in dict.fromkeys(cell["size"] for cell in found.cells):
+        for chart in _curves(found, size):
+            yield replace(chart, title=chart.title + f", {size}" * bool(size))
 
+
+def _curves(found: Findings, size: str) -> Iterator[Chart]:
     def having(**fixed: object) -> list[Result]:
-        return [cell for cell in found.cells if all(cell[name] == value for name, value in fixed.items())]
+        return [cell for cell in found.cells if cell["size"] == size and all(cell[at] == fixed[at] for at in fixed)]
 
     method = partial(_method, found)
     along = partial(_along, found)

@@ -50,6 +50,8 @@ def _other_settings(old: Result, new: Result) -> Iterator[str]:
         for name, value in now.items()
         if before.get(name, value) != value
     ]
+    if old["what"] == "contention" and old["format"] != new["format"]:
+        yield "These results have different formats, in which p50 and p99 mean different things."
     if changed:
         yield f"These results have different settings: {'; '.join(changed)}."
 

@@ -82,6 +82,9 @@ PARTS: Final = {
         " --matrix gryff5:3 --matrix tempo5 --matrix gcp13:7",
         "--rate 3 --seconds 1 --seeds 1",
     ),
+    "first": Part(
+        False, "contention --loads rare,new --systems epaxos,raft --rate 20 --seconds 10 --seeds 3", "--seeds 1"
+    ),
     "faults": Part(
         False,
         "contention --jobs 2 --loads half,death,freeze,slow-disk --each-victim --systems epaxos,raft,raft-tuned"
@@ -101,7 +104,7 @@ PARTS: Final = {
         _SMALL,
     ),
 }
-OPTIONAL: Final = {"loss"}
+OPTIONAL: Final = {"loss", "first"}
 """The parts without which the pages can be written. Their figure then says how to measure them."""
 GROUPS: Final = {
     "real": [name for name, part in PARTS.items() if part.is_real],

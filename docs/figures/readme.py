@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from docs.figures.tables import Pieces, name_of, whole_ms
+from docs.figures.tables import WORDS, Pieces, name_of, whole_ms
 from epaxos.bench.harness import etcd
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import by_site
@@ -22,10 +22,10 @@ _BACKENDS: Final = {"netem": "`tc netem`", "tun": "the router in user space", "n
 def result(latency: Result) -> Pieces:
     """Yield the one result of the first screen: at a load so light that the machine does not bend it."""
     found = Findings(latency)
-    ours, raft, theirs = _latencies(found, "writes", "p50")
+    ours, raft, theirs = _latencies(found, "writes", found.middle)
     yield (
-        f"In five emulated regions at {found.rates[0]:.0f} commands/s, **the median write takes {ours} ms, against"
-        f" {raft} ms under Raft and {theirs} ms in etcd**."
+        f"In five emulated regions at {found.rates[0]:.0f} commands/s, **the {WORDS[found.middle]} write takes"
+        f" {ours} ms, against {raft} ms under Raft and {theirs} ms in etcd**."
     )
 
 
@@ -35,13 +35,12 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     hardware = re.sub(r" \(built [^)]*\)", "", hardware)  # the results page names the build of Python
     yield (
         f"Real processes sharing {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at"
-        f" its best site. Medians are averaged over the regions. The load is {latency.rates[0]:.0f} commands/s:"
+        f" its best site. The load is {latency.rates[0]:.0f} commands/s:"
         f" {latency.cells[0]['about']}."
     )
-    rows = [
-        ["a write, p99", *_latencies(latency, "writes", "p99")],  # `result` and the chart have its median
-        ["a read, median / p99", *_latencies(latency, "reads", "p50", "p99")],
-    ]
+    names = [name for name in WORDS if latency.cells[0]["kinds"]["writes"][name] is not None]
+    title = " / ".join(WORDS[name] for name in names)
+    rows = [[f"a {kind[:-1]}, {title}", *_latencies(latency, kind, *names)] for kind in ("writes", "reads")]
     yield Table(["five regions, ms", *map(name_of, _SYSTEMS)], rows, 1)
 
 
@@ -54,7 +53,7 @@ def chart(latency: Result) -> Chart:
 
 
 def _latencies(found: Findings, kind: str, *figures: str) -> list[str]:
-    """Return these percentiles of each system."""
+    """Return these figures of each system."""
     texts = {
         cell["protocol"]: "saturated"
         if doubts(cell)

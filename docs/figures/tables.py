@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from statistics import median
 from typing import Any, Final
 
 from epaxos.bench.experiments.contention import LOADS
@@ -28,7 +27,9 @@ PAPER_MS: Final = {3: "125–139", 5: "304–319"}
 """Sites -> the range of their median execution latencies at 100 % conflicts, in section 7.2 of the EPaxos paper."""
 USUAL_LEADER: Final = "CA"
 """The page names this leader once, so a note names only another one."""
-_DUEL_HEAD: Final = ["load", *(f"{system}, {name}" for system in ("EPaxos", "Raft") for name in FIGURES)]
+WORDS: Final = {"p50": "median", "mean": "mean", "p99": "p99"}
+"""The figures of a latency -> their names in prose."""
+_DUEL_HEAD: Final = ["load", *(title for system in ("EPaxos", "Raft") for title in (f"{system}, p50", "mean", "p99"))]
 
 Pieces = Iterator[str | Table]
 
@@ -45,8 +46,8 @@ def whole_ms(us: float | None) -> str:
 
 def _latency(cell: Result, kind: str) -> list[str]:
     if failed := failures(cell):
-        return [failed, ABSENT]
-    return ["saturated" if doubts(cell) else with_interval(cell["kinds"][kind], name) for name in FIGURES]
+        return [failed, ABSENT, ABSENT]
+    return ["saturated" if doubts(cell) else with_interval(cell["kinds"][kind], name) for name in WORDS]
 
 
 def _offered(found: Findings) -> str:
@@ -66,7 +67,7 @@ def protocols(result: Result) -> Pieces:
     rows = [
         [name_of(cell["protocol"]), *(text for kind in kinds for text in _latency(cell, kind))] for cell in found.cells
     ]
-    yield Table(["", *(f"{kind}, {name}" for kind in kinds for name in FIGURES)], rows, 1)
+    yield Table(["", *(f"{kind}, {name}" for kind in kinds for name in WORDS)], rows, 1)
     yield " ".join([f"{found.cells[0]['about']}; {_offered(found)}", *result["notes"]])
 
 
@@ -97,16 +98,16 @@ def checkpoints(result: Result) -> Pieces:
     """Yield a row for each protocol of `bench checkpoint --embedded`."""
     rows = []
     for protocol, tail in result["protocols"].items():
-        _, p99_us, p999_us = tail["took_us"]
+        p50_us, p99_us, p999_us = tail["took_us"]
         p99 = with_interval(tail | {"p99": p99_us}, "p99")
-        rows.append([name_of(protocol), str(tail["checkpoints"]), ms(tail["mean_p50_us"]), p99, ms(p999_us)])
+        rows.append([name_of(protocol), str(tail["checkpoints"]), ms(p50_us), p99, ms(p999_us)])
     yield Table(["writes", "checkpoints", *FIGURES, "p99.9"], rows, 1)
     options = result["options"]
     yield f"{options['rate_per_s']:g} commands/s at each site without conflicts, for {options['seconds']:g} s."
 
 
-def _both(cell: Result, kind: str = "writes") -> str:
-    return " / ".join(whole_ms(cell["kinds"][kind][name]) for name in FIGURES)
+def _joined(cell: Result, kind: str = "writes") -> str:
+    return " / ".join(whole_ms(cell["kinds"][kind][name]) for name in WORDS)
 
 
 def conflicts(result: Result) -> Pieces:
@@ -116,10 +117,10 @@ def conflicts(result: Result) -> Pieces:
     for load, cells in found.loads.items():
         classic, ours, raft = cells
         variants = [
-            text for cell in (ours, classic) for text in (_both(cell), f"{100 * cell['mean_fast_share']:.0f} %")
+            text for cell in (ours, classic) for text in (_joined(cell), f"{100 * cell['mean_fast_share']:.0f} %")
         ]
-        rows.append([load.removesuffix(" conflicts"), *variants, _both(raft)])
-    yield Table(["conflicts", "EPaxos, p50 / p99", "fast path", "classic", "fast path", "Raft"], rows, 1)
+        rows.append([load.removesuffix(" conflicts"), *variants, _joined(raft)])
+    yield Table(["conflicts", "EPaxos, p50 / mean / p99", "fast path", "classic", "fast path", "Raft"], rows, 1)
     yield _offered(found)
 
 
@@ -127,28 +128,29 @@ def connections(ordered: Result, unordered: Result) -> tuple[Table, str]:
     """Return a row for each rate, with the writes of both protocols on both kinds of a shared connection."""
     duels = ([duel[2:] for duel in Findings(each).duels() if duel[1] == "writes"] for each in (ordered, unordered))
     rows = [
-        [f"{ours['offered_per_s'] / len(ours['sites']):,.0f}", *map(_both, (ours, free, raft, free_raft))]
+        [f"{ours['offered_per_s'] / len(ours['sites']):,.0f}", *map(_joined, (ours, free, raft, free_raft))]
         for (ours, raft), (free, free_raft) in zip(*duels, strict=True)
     ]
-    head = ["commands/s a site", "EPaxos, p50 / p99", "unordered", "Raft", "unordered"]
+    head = ["commands/s a site", "EPaxos, p50 / mean / p99", "unordered", "Raft", "unordered"]
     found = Findings(ordered)
     workload = found.cells[0]["about"].partition(", values")[0]
     return Table(head, rows, 0), f"The writes under {workload}. {_offered(found)}"
 
 
 def spread(result: Result) -> Pieces:
-    """Yield a row for each workload, with the median and the range of the figures of single runs."""
+    """Yield a row for each workload, with the range of the single runs after each figure."""
+
+    def figure(writes: dict[str, Any], name: str) -> str:
+        runs_us = writes["seeds"].get(name)
+        return whole_ms(writes[name]) + (f" ({whole_ms(min(runs_us))}–{whole_ms(max(runs_us))})" if runs_us else "")
 
     def figures(cell: Result) -> list[str]:
-        if doubts(cell):
-            return _latency(cell, "writes")
-        runs_us = (cell["kinds"]["writes"]["seeds"][name] for name in FIGURES)
-        return [f"{whole_ms(median(us))} ({whole_ms(min(us))}–{whole_ms(max(us))})" for us in runs_us]
+        return _latency(cell, "writes") if doubts(cell) else [figure(cell["kinds"]["writes"], name) for name in WORDS]
 
     found = Findings(result)
     rows = [[f"{load}, {ours['links']}", *figures(ours), *figures(raft)] for load, _, ours, raft in found.duels()]
     yield Table(_DUEL_HEAD, rows, 1)
-    yield " ".join([_offered(found), "Each figure is the median run's, with the range.", *result["notes"]])
+    yield " ".join([_offered(found), "The range is that of the runs.", *result["notes"]])
 
 
 def paper(results: Sequence[Result]) -> tuple[Table, str]:
@@ -156,7 +158,7 @@ def paper(results: Sequence[Result]) -> tuple[Table, str]:
 
     def by_sites(cell: Result) -> str:
         medians_us = cell["kinds"]["writes"]["sites"].values()
-        return f"{whole_ms(min(medians_us))}–{whole_ms(max(medians_us))} ({whole_ms(cell['mean_p50_us'])})"
+        return f"{whole_ms(min(medians_us))}–{whole_ms(max(medians_us))} ({whole_ms(cell['kinds']['writes']['p50'])})"
 
     rows = [
         [str(sites), PAPER_MS[sites], f"{cells[0]['offered_per_s'] / sites:g}", *map(by_sites, cells)]
@@ -166,7 +168,7 @@ def paper(results: Sequence[Result]) -> tuple[Table, str]:
     ]
     load, systems = results[0]["load"], dict.fromkeys(f"`{cell['protocol']}`" for cell in results[0]["cells"])
     return Table(["replicas", "the paper", "commands/s a site, here", *systems], rows, 1), (
-        "The lowest and the highest median of a site, and in brackets the mean over all sites, for"
+        "The lowest and the highest median of a site, and in brackets the median of all commands, for"
         f" {load['seeds']} × {load['seconds']:g} s."
     )
 
@@ -209,9 +211,21 @@ def hot_keys(result: Result) -> Pieces:
         for load, systems in loads.items()
     ]
     yield Table(["matrix", "load", *(f"{name_of(system)}, p50 / p99" for system in options["systems"])], rows, 2)
+    yield (f"{options['rate_per_s']:g} commands/s at each site, for {options['seeds']} × {options['seconds']:g} s.")
+
+
+def first_choice(result: Result) -> Pieces:
+    """Yield the longest waits of `bench contention` in a settled cluster, and in one that is loaded from its start."""
+    options, (loads,) = result["options"], result["cells"].values()
+    rows = [
+        [title, *(whole_ms(max(each["hot_max_us"], each["other_max_us"])) for each in loads[load].values())]
+        for load, title in {"rare": "settled", "new": "loaded from its start"}.items()
+    ]
+    yield Table(["cluster", *(f"{name_of(system)}, longest wait" for system in options["systems"])], rows, 1)
     yield (
-        f"{options['rate_per_s']:g} commands/s at each site, for {options['seeds']} × {options['seconds']:g} s."
-        " Here p99 is the worst site's."
+        f"{options['rate_per_s']:g} commands/s at each site with 2 % conflicts, for {options['seconds']:g} s: the"
+        f" median of {options['seeds']} seeds. Raft has its leader before the load. The new cluster had its fixed"
+        f" quorum after {loads['new']['epaxos']['core_us'] / 1e6:.1f} s."
     )
 
 

@@ -7,8 +7,9 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from docs.figures.faults import RAFTS, ROLES, WAITS, worst_waits
+from docs.figures.tables import WORDS
 from epaxos.bench.report.failover import label, longest
-from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, ends, failures, flaws, verdict
+from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, estimate, failures, flaws, verdict
 from epaxos.bench.report.plain import Result
 
 _COLUMNS: Final[dict[str, set[Verdict]]] = {
@@ -16,7 +17,6 @@ _COLUMNS: Final[dict[str, set[Verdict]]] = {
     "tie, or not significant": {"tie", "undecided"},
     "loses at": {"slower"},
 }
-_FIGURES: Final = {"p50": "median", "p99": "p99"}
 _FAULTS: Final = {"death": "dies", "freeze": "freezes", "slow-disk": "has a slow disk"}
 _SECTIONS: Final = {
     **dict.fromkeys(("latency", "protocols", "leaders"), "five-protocols-and-etcd"),
@@ -143,7 +143,7 @@ def _duel(result: Result, kind: str, load: str = "") -> Iterator[Finding]:
         mine, theirs = (max(1, each["kinds"][kind]["count"]) for each in (ours, raft))
         yield of_runs("commands answered", [1 / mine], [1 / theirs])
         return
-    for name, figure in _FIGURES.items():
+    for name, figure in WORDS.items():
         yield Finding(figure, ours["kinds"][kind][name], raft["kinds"][kind][name], verdict(ours, raft, kind, name))
 
 
@@ -154,7 +154,7 @@ def _at_the_leader(result: Result) -> Iterator[Finding]:
 
 def _embedded(result: Result) -> Iterator[Finding]:
     tails = [result["protocols"][protocol] for protocol in ("epaxos", "raft")]
-    yield of_runs("median", *([tail["mean_p50_us"]] for tail in tails))
+    yield of_runs("median", *([tail["took_us"][0]] for tail in tails))
     ours, raft = (Estimate(tail["took_us"][1], *tail["p99_interval"]) for tail in tails)
     yield Finding("p99", ours.value, raft.value, compare(ours, raft))
 
@@ -177,10 +177,10 @@ def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:
 def _saturated(result: Result) -> Iterator[Finding]:
     """Yield the figures at the highest rate that was really offered. `verdict` refuses them, if the CPUs were full."""
     sound = [cells for _, _, *cells in Findings(result).duels() if not any(map(flaws, cells))]
-    for name, figure in _FIGURES.items() if sound else ():
+    for name, figure in WORDS.items() if sound else ():
         writes = [cell["kinds"]["writes"] for cell in sound[-1]]
         if all(each[name] for each in writes):
-            ours, raft = (Estimate(each[name], *(ends(each, name) or [each[name]] * 2)) for each in writes)
+            ours, raft = (estimate(each, name) for each in writes)
             yield Finding(figure, ours.value, raft.value, compare(ours, raft))
 
 

@@ -65,6 +65,11 @@ def count(value: float | None) -> str:
     return ABSENT if value is None else f"{value:.0f}"
 
 
+def per_s(rate: float) -> str:
+    """Return a rate with at least two digits."""
+    return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
+
+
 def ratio(value: float | None) -> str:
     """Return a ratio with two decimals."""
     return ABSENT if value is None else f"{value:.2f}"

@@ -27,8 +27,7 @@ def test_without_conflicts_epaxos_is_near_the_optimum_and_raft_near_its_bound() 
             median = site.execute_us["p50"]
             assert median is not None and site.bound_us <= median <= site.bound_us * 1.03 + 3_000
             assert (site.answered, site.failed) == (100, 0)
-    assert epaxos.mean_p50_us is not None and best.mean_p50_us is not None and worst.mean_p50_us is not None
-    assert 1.4 * epaxos.mean_p50_us < best.mean_p50_us < worst.mean_p50_us
+    assert 1.4 * epaxos.kinds["writes"].p50 < best.kinds["writes"].p50 < worst.kinds["writes"].p50
     assert epaxos.mean_fast_share == 1.0 and best.mean_fast_share is None
     assert "Raft / this" in as_table(result)
 
@@ -37,7 +36,7 @@ def test_the_same_seed_gives_the_same_figures_in_any_process() -> None:
     words = "compare --backend virtual --protocols classic,epaxos --conflicts 25 --seconds 3 --json"
     first, second = (json.loads(CliRunner().invoke(bench, words + more).stdout) for more in ("", " --jobs 2"))
     assert first["cells"] == second["cells"]
-    assert first["format"] == 2 and first["backend"] == "virtual"
+    assert first["format"] == 3 and first["backend"] == "virtual"
     cell, _ = first["cells"]  # scheduled batches seldom form a cycle, so the first cell is the one to show them
     assert cell["groups"]["p50"] == 1 and cell["groups"]["max"] > 1, "commands on the hot key wait for one another"
     assert cell["sites"]["CA"]["answered"] == 80 and 0 < cell["mean_fast_share"] < 1
@@ -52,7 +51,7 @@ def test_each_disk_is_a_cell_whose_writes_wait_for_its_syncs_and_stalls() -> Non
     result = json.loads(CliRunner().invoke(bench, words + " --disks 1,10,1+300/20").stdout)
     for fast, slow, stalling in (result["cells"][::2], result["cells"][1::2]):
         assert fast["label"] == slow["label"] == stalling["label"]
-        assert slow["mean_p50_us"] > fast["mean_p50_us"] + 8_000
+        assert slow["kinds"]["writes"]["mean"] > fast["kinds"]["writes"]["mean"] + 8_000
         assert stalling["pooled_cdf_us"][0] < slow["pooled_cdf_us"][0], "most syncs do not stall"
         assert stalling["pooled_cdf_us"][-1] > fast["pooled_cdf_us"][-1] + 100_000
     assert "0 % conflicts, 1 ms syncs, 1 in 20 stalls 300 ms" in result["table"]
@@ -96,7 +95,7 @@ def test_keys_by_zipf_are_a_cell_in_addition_to_the_shares_of_one_hot_key() -> N
     words = ["--backend", "virtual", "--conflicts", "none", "--leaders", "none", "--seconds", "3"]
     done = CliRunner().invoke(bench, ["compare", *words, "--zipf", "0.99", "--zipf-keys", "20", "--json"])
     (cell,) = json.loads(done.stdout)["cells"]
-    assert cell["workload"] == "Zipf 0.99" and cell["mean_p50_us"] > 1.1 * cell["mean_bound_us"]
+    assert cell["workload"] == "Zipf 0.99" and cell["kinds"]["writes"]["mean"] > 1.1 * cell["mean_bound_us"]
     assert CliRunner().invoke(bench, ["compare", *words, "--zipf", "much"]).exit_code == 2
 
 
@@ -186,3 +185,10 @@ def test_classic_and_scheduled_epaxos_are_named_wherever_they_ran() -> None:
         " ".join(filter(lambda part: isinstance(part, str), section(result))),
     ):
         assert "scheduled EPaxos is fastest" in said and "classic EPaxos takes" in said and "epaxos, scheduled" in said
+
+
+@pytest.mark.parametrize("sites", ["CA,VA,IR", "CA,VA,IR,OR,JP"])
+def test_no_measured_command_waits_for_the_first_choice_of_a_fixed_quorum(sites: str) -> None:
+    words = f"compare --backend virtual --sites {sites} --leaders none --conflicts 2 --seconds 10 --rate 2 --json"
+    (cell,) = json.loads(CliRunner().invoke(bench, words).stdout)["cells"]
+    assert cell["pooled_cdf_us"][-1] < 330_000, "the end of an epoch takes about three round trips"

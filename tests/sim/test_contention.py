@@ -64,3 +64,9 @@ def test_bench_contention_kills_each_site_in_turn_and_moves_its_clients_to_the_n
 def test_bench_contention_refuses_unknown_choices(words: list[str]) -> None:
     ran = CliRunner().invoke(bench, ["contention", *words])
     assert ran.exit_code != 0 and words[0] in ran.output + str(ran.exception)
+
+
+def test_the_first_choice_of_a_fixed_quorum_delays_commands_only_in_a_new_cluster() -> None:
+    cells = measured("--loads", "rare,new", "--systems", "epaxos", "--seconds", "10", "--rate", "25")
+    settled, new = (cell["epaxos"] for cell in cells.values())
+    assert settled["core_us"] == 0 < new["core_us"] and new["other_max_us"] > 1.5 * settled["other_max_us"]

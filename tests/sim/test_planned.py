@@ -15,9 +15,10 @@ from click.testing import CliRunner
 from epaxos.bench.experiments.compare import EXPERIMENT, CompareOptions, _all_systems
 from epaxos.bench.harness import places, virtual_cell
 from epaxos.bench.report import document
-from epaxos.bench.report.compare import by_site
+from epaxos.bench.report.compare import by_site, curves, section
 from epaxos.bench.report.findings import Findings
 from epaxos.cli import cli
+from epaxos.cli.commands.plan import plan as plan_command
 from epaxos.errors import ConfigError
 from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
 from epaxos.topology import load
@@ -85,7 +86,7 @@ def test_the_advice_of_a_flexible_quorum_is_measured_with_it_alongside_every_pro
 def test_local_reads_and_writes_after_reads_have_computed_figures_too(words):
     for cell in compare(f"--replicas CA,VA,OR --clients JP=2,IR --seconds 3 {words}")["cells"]:
         for kind in cell["kinds"].values():
-            assert kind["p50"] == pytest.approx(kind["computed"], rel=0.05)
+            assert kind["mean"] == pytest.approx(kind["computed"], rel=0.05)
 
 
 def drawn_plan(seed, folder):
@@ -147,7 +148,7 @@ def test_plan_and_compare_choose_no_placement_that_another_one_beats(seeds, tmp_
         options = CompareOptions(replicas=("3", "4"), weights=tuple(weights.items()), leaders=("best",))
         mix = Mix(Random(seed).choice([0, 0.25, 1]), Random(seed).choice([0, 0.3, 0.95, 1]), holders)
         for _, leader, placement in _all_systems(options, matrix, mix):
-            best_us = min(least_us(matrix, weights, mix, size, leader) for size in (3, 4))
+            best_us = least_us(matrix, weights, mix, len(placement.voters), leader)
             assert by_hand_us(matrix, weights, mix, placement.voters, leader, None) == pytest.approx(best_us)
 
 
@@ -156,8 +157,11 @@ def test_plan_and_compare_choose_no_placement_that_another_one_beats(seeds, tmp_
 def test_the_printed_command_measures_the_best_row_of_each_protocol_with_its_leases(seed, tmp_path):
     choices, cells = measure(drawn_plan(seed, tmp_path)[1], "--seconds", "4")
     assert {cell["protocol"] for cell in cells} == {each["protocol"] for each in choices}
-    for cell in cells:
-        best = next(each for each in choices if each["protocol"] == cell["protocol"])
+    for protocol in {cell["protocol"] for cell in cells}:
+        best = next(each for each in choices if each["protocol"] == protocol)
+        (cell,) = (
+            each for each in cells if (each["protocol"], len(each["voters"])) == (protocol, len(best["replicas"]))
+        )
         assert [cell[name] for name in ("voters", "leader", "commit_quorum")] == [
             best[name] for name in ("replicas", "leader", "commit_quorum")
         ]
@@ -177,6 +181,39 @@ def test_the_printed_command_has_the_number_of_voters_of_each_protocol():
     planned = json.loads(run("plan", "gryff5", "--json"))
     sizes = {each["protocol"]: len(each["replicas"]) for each in reversed(planned["choices"])}
     assert sizes == {"epaxos": 5, "raft": 3} and "--replicas 3,5 " in planned["command"]
+
+
+def test_plan_spells_its_options_as_compare_does():
+    ours, theirs = (each.params for each in (plan_command, EXPERIMENT.command()))
+    assert {each.opts[0] for each in ours if each.param_type_name == "option"} <= {each.opts[0] for each in theirs}
+    assert run("plan", "--matrix", "gcp5", "--conflicts", "9", "--local-reads") == run(
+        "plan", "gcp5", "--conflict", "9", "--local-reads", "all"
+    )
+
+
+def test_several_numbers_of_voters_are_measured_and_shown_side_by_side():
+    result = compare(
+        "--replicas 5,3 --protocols epaxos,paxos,raft --commit-quorum 2 --clients 2 --seconds 1 --conflicts 0,2"
+    )
+    found = Findings(result)
+    assert [*found.loads][:2] == ["0 % conflicts, 3 voters", "0 % conflicts, 5 voters"]
+    assert {(len(ours["voters"]), len(raft["voters"])) for *_, ours, raft in found.duels()} == {(3, 3), (5, 5)}
+    rows = found.by_size().rows[:3]
+    assert [(*row[2:4], *(figures != "–" for figures in row[4:])) for row in rows] == [
+        ("3", "1", True, True, True),
+        ("5", "2", True, False, True),
+        ("5", "1", False, True, False),
+    ]
+    assert rows[1][-1].startswith(f"{result['cells'][5]['kinds']['writes']['p50'] / 1000:.1f} / ")
+    assert {len(each.points) for chart in curves(found) for each in chart.series} == {2}
+    assert "3 or 5 voters" in next(section(result))
+
+
+def test_a_commit_quorum_is_for_the_numbers_of_voters_that_can_have_it():
+    options = CompareOptions(
+        matrix="gcp13", replicas=("3", "7"), protocols=("paxos",), commit_quorum=3, leaders=("best",)
+    )
+    assert [each.placement.commit_quorum for each in _all_systems(options, load("gcp13"), Mix())] == [None, 3]
 
 
 def test_compare_places_the_voters_anew_for_each_load_and_for_a_named_leader():
@@ -255,7 +292,7 @@ def test_compare_measures_local_reads_on_long_links_only_once_the_leases_are_hel
     (path := tmp_path / "far.csv").write_text("CA,VA,2000 ms\nCA,IR,3000 ms\nVA,IR,2500 ms\n")
     result = compare(f"--matrix {path} --local-reads --reads 50 --rate 0.5 --seconds 4")
     assert [cell["local_share"] for cell in result["cells"]] == [1, 1]
-    assert "bound" not in Findings(result).costs().head, "it is computed without leases"
+    assert "mean\nbound" not in Findings(result).costs().head, "it is computed without leases"
 
 
 def test_the_conditions_of_links_hold_for_distant_clients_too():

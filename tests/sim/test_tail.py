@@ -73,4 +73,4 @@ def test_bench_checkpoint_gives_an_embedded_machine_its_checkpoints_under_both_p
     words = ["checkpoint", "--embedded", "--sites", "CA,VA,IR", "--rate", "2", "--seconds", "12", "--json"]
     ours, raft = json.loads(CliRunner().invoke(commands, words).stdout)["protocols"].values()
     assert ours["checkpoints"] == raft["checkpoints"] == 1 and ours["commands"] == raft["commands"]
-    assert ours["mean_p50_us"] < raft["mean_p50_us"]
+    assert ours["took_us"][0] < raft["took_us"][0]

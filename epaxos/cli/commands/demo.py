@@ -24,7 +24,12 @@ from epaxos.terminal.open_choice import OpenChoice
 )
 @click.option("--rate", type=POSITIVE, default=2.5, show_default=True, help="Commands a second of each client.")
 @click.option(
-    "--conflict", type=PERCENT, default=2.0, show_default=True, help="Percent of the commands on one hot key."
+    "--conflicts",
+    "--conflict",
+    type=PERCENT,
+    default=2.0,
+    show_default=True,
+    help="Percent of the commands on one hot key.",
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="The seed of the load.")
 @click.option("--leader", metavar="SITE", help="The site of the leader, for a protocol that has one.")
@@ -37,7 +42,7 @@ def demo(
     seconds: float,
     clients: int,
     rate: float,
-    conflict: float,
+    conflicts: float,
     seed: int,
     leader: str | None,
     check: bool,
@@ -47,7 +52,7 @@ def demo(
 
     A busy machine slows the links and the replicas. The demo then warns, and still prints its table.
 
-    Example: epaxos demo --matrix gryff5 --seconds 10 --conflict 10
+    Example: epaxos demo --matrix gryff5 --seconds 10 --conflicts 10
     """
     system.demand("`epaxos demo`", or_macos=True)
     from epaxos.cli import demo as module
@@ -60,7 +65,7 @@ def demo(
         seconds=seconds,
         clients=clients,
         rate_per_s=rate,
-        hot_share=conflict / 100,
+        hot_share=conflicts / 100,
         seed=seed,
         leader=leader,
         check=check,

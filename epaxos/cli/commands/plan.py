@@ -13,7 +13,8 @@ from epaxos.terminal.console import EXIT_DONE, Console
 
 
 @click.command()
-@click.argument("matrix")
+@click.argument("name", metavar="[MATRIX]", required=False)
+@click.option("--matrix", help="A latency matrix by name or path, in place of the argument (default: gryff5).")
 @click.option("--sites", default="", metavar="A,B,…", help="Only these sites of the matrix, in this order.")
 @click.option("--clients", default="", metavar="SITE[=WEIGHT],…", help="The sites of clients (default: every site).")
 @click.option(
@@ -24,6 +25,7 @@ from epaxos.terminal.console import EXIT_DONE, Console
     help="Numbers of voters (default: 3, 5, 7, 9 and 13, as far as there are sites).",
 )
 @click.option(
+    "--conflicts",
     "--conflict",
     "conflict_percent",
     default=2.0,
@@ -40,11 +42,13 @@ from epaxos.terminal.console import EXIT_DONE, Console
 @click.option(
     "--local-reads",
     "holders",
-    metavar="all|SITE,…",
-    help="Plan for keys that the voters at these sites read locally, with as many reads as writes.",
+    is_flag=False,
+    flag_value="all",
+    metavar="[SITE,…]",
+    help="Plan for keys that every voter, or those at these sites, read locally, with as many reads as writes.",
 )
 @json_option
-def plan(matrix: str, clients: str, sizes: str, as_json: bool, **chosen: Any) -> int:
+def plan(name: str | None, matrix: str | None, clients: str, sizes: str, as_json: bool, **chosen: Any) -> int:
     """Compute the latency of each protocol, number of replicas and placement, and recommend one.
 
     The replicas of a row are voters: 2f + 1 of them survive f failures. Other sites with clients get read replicas.
@@ -54,7 +58,9 @@ def plan(matrix: str, clients: str, sizes: str, as_json: bool, **chosen: Any) ->
     """
     from epaxos.cli import plan as module
 
-    module.run(matrix, clients, sizes, console=Console(as_json), **chosen)
+    if name and matrix:
+        raise click.UsageError("name the matrix once: as the argument, or with --matrix")
+    module.run(name or matrix or "gryff5", clients, sizes, console=Console(as_json), **chosen)
     return EXIT_DONE
 
 

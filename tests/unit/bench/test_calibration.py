@@ -64,7 +64,7 @@ def run(request):
     """Return the result file, (system, kind) -> site -> the true latencies, and the weights."""
     weights, rng, cells, truths = request.param, Random(1), [], {}
     for more_ms, (name, leader) in zip((0, 100), SYSTEMS.items(), strict=True):
-        voters = weights and best_voters(MATRIX, spec_of(name), [3], weights, WRITES, quorum=None)
+        voters = weights and best_voters(MATRIX, spec_of(name), 3, weights, WRITES, quorum=None)
         placement = weights and planned(MATRIX, spec_of(name), voters, weights, WRITES, quorum=None)[leader]
         seen = {}
         for at, (site, plan) in enumerate(LOAD.schedule(MATRIX.sites, placement and placement.weights).items()):
@@ -79,12 +79,12 @@ def run(request):
     return json.loads(json.dumps(EXPERIMENTS["compare"].result(result, origin))), truths, weights
 
 
-def figures(sites, weights):
-    every, weights = [ms for each in sites.values() for ms in each], weights and list(weights.values())
+def figures(sites):
+    every = [ms for each in sites.values() for ms in each]
     return {
         "count": len(every),
-        "mean": fmean(map(fmean, sites.values()), weights),
-        "p50": fmean([nth(each, 0.5) for each in sites.values()], weights),
+        "mean": fmean(every),
+        "p50": nth(every, 0.5),
         "p99": nth(every, 0.99),
     }
 
@@ -95,14 +95,13 @@ def test_the_file_has_the_true_figures(run):
         for kind, latency in cell["kinds"].items():
             sites = truths[cell["protocol"], kind]
             found = {name: latency[name] / 1000 for name in ("mean", "p50", "p99")} | {"count": latency["count"]}
-            assert found == pytest.approx(figures(sites, weights), abs=1e-9)
+            assert found == pytest.approx(figures(sites), abs=1e-9)
             assert latency["sites"] == {site: 1000 * nth(each, 0.5) for site, each in sites.items()}
         both = {site: [ms for kind in KINDS.values() for ms in truths[cell["protocol"], kind][site]] for site in sites}
         every = [ms for each in both.values() for ms in each]
         shares = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
         assert cell["pooled_us"] == {name: 1000 * nth(every, share) for name, share in shares.items()} | {"p99.9": None}
         assert [cell["pooled_cdf_us"][at] for at in (0, -1)] == [1000 * min(every), 1000 * max(every)]
-        assert cell["mean_p50_us"] / 1000 == pytest.approx(figures(both, weights)["p50"], abs=1 if weights else 1e-9)
         offered = {site: 2400 * (weights[site] / 8 if weights else 1 / 3) for site in both}
         assert {site: each["answered"] for site, each in cell["sites"].items()} == offered
         assert (cell["offered_per_s"], cell["lag_us"]) == (240, 0)
@@ -110,7 +109,7 @@ def test_the_file_has_the_true_figures(run):
 
 def test_the_headline_the_tables_and_the_bars_have_the_true_figures(run, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    result, truths, weights = run
+    result, truths, _ = run
     found, text, diffed = Findings(result), page([result]), dict(metrics(result))
     bars = {
         part.title.split()[3][:-1]: part for part in section(result) if isinstance(part, Chart) and part.style == "bars"
@@ -118,12 +117,12 @@ def test_the_headline_the_tables_and_the_bars_have_the_true_figures(run, monkeyp
     head, rows, _ = found.latencies()
     for row, sentences in zip((rows[:2], rows[2:]), found.headline().split("For reads"), strict=True):
         kind = row[0][1]
-        ours, raft = (figures(truths[name, kind], weights) for name in SYSTEMS)
+        ours, raft = (figures(truths[name, kind]) for name in SYSTEMS)
         for shown, true in zip(row, (ours, raft), strict=True):
             cells = dict(zip(head, shown, strict=True))
             assert (cells["p50"], cells["commands"]) == (f"{true['p50']:.1f}", f"{true['count']:,}")
             assert cells["p99"].startswith(f"{true['p99']:.1f} (") and f"<td>{true['p50']:.1f}</td>" in text
-            assert cells.get("mean") == (weights and f"{true['mean']:.1f}")
+            assert cells["mean"] == f"{true['mean']:.1f}"
         for name in ("p50", "p99"):
             factor = f"{raft[name] / ours[name]:.2f}"
             assert f"EPaxos is faster, with {ours[name]:.1f} ms: Raft" in sentences
@@ -149,11 +148,3 @@ def test_pipelines_record_each_command_with_its_kind_and_its_wait_for_the_next_m
     assert set(tally.lag_us) == {0} and tally.failed == 0
     names = [command[0] for at_s, command in server.seen if at_s >= BEGINS_S + 0.000_5]
     assert (names.count(b"GET"), names.count(b"SET")) == (135, 165)
-
-
-def test_a_comparison_shows_no_p99_below_its_median():
-    """The far site has so few commands that the p99 of all leaves it out. The mean of the medians does not."""
-    near, far = Seen([(at, 0, False) for at in range(2_000)], 0), Seen([(0, 200_000, False)], 0)
-    placement = planned(MATRIX, spec_of("epaxos"), MATRIX.sites, {"CA": 999, "IR": 1}, WRITES, quorum=None)[None]
-    writes = summed(MATRIX, "epaxos", None, LOAD, {"CA": near, "IR": far}, placement).kinds["writes"]
-    assert (writes.p50, writes.p99, writes.p99_interval) == (200, None, None)

@@ -33,13 +33,16 @@ def test_the_published_table_gives_each_system_its_worst_site_and_raft_its_bette
     assert table.rows == [["dies silently", "another follower", "70 / 30", "–", "–"]]
 
 
-def test_a_p99_of_too_few_commands_at_any_site_is_marked():
+def test_contention_pools_the_commands_of_all_seeds_and_marks_a_p99_of_too_few():
     options = contention.ContentionOptions(
         matrices=("m",), loads=("hot",), systems=("raft",), rate_per_s=1, seconds=1, seeds=2
     )
-    for fewest, shown in ((500, "1/594"), (400, "1/9?")):
-        seed = {"p50_us": 1_000, "p99_us": 9_000}, {0: list(range(1_000, 601_000, 1_000)), 1: [5] * fewest}
-        cells = {"m": {"hot": {"raft": contention._cell([seed, seed])}}}
+    for count, shown in ((600, "500/990"), (599, "501/991?")):
+        seeds = [
+            ({"p50_us": 1, "p99_us": 1}, [1_000 * ms for ms in each])
+            for each in (range(1, 401), range(1_000, 1_000 - count, -1))
+        ]
+        cells = {"m": {"hot": {"raft": contention._cell(seeds)}}}
         text = contention.as_table(contention.ContentionResult(options=options, cells=cells, wrong=[], runs=[]))
         assert shown in text.split()
 

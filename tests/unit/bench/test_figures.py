@@ -51,9 +51,9 @@ def test_the_figure_of_real_loss_has_the_range_of_its_runs_or_else_says_how_to_m
     results.pop("loss", None)
     assert "`make figures ARGS=loss`" in pages.filled(page, results)
     cells = copy.deepcopy([cell for cell in results["links"]["cells"] if cell["links"] == "loss=1%"])
-    cells[0]["kinds"]["writes"] |= {"p50": 120_000, "seeds": {"p50": [140_000, 110_000, 120_000], "p99": [1, 2, 3]}}
+    cells[0]["kinds"]["writes"] |= {"p99": 120_000, "seeds": {"p99": [140_000, 110_000, 120_000]}}
     text = pages.filled(page, results | {"loss": results["links"] | {"cells": cells}})
-    assert "| 2 % conflicts, loss=1% | 120 (110–140) |" in text and "1 % loss, one key, real TCP" in text
+    assert "| 120 (110–140) |" in text and "1 % loss, one key, real TCP" in text
 
 
 def test_the_sample_report_has_every_benchmark(repository):
@@ -100,7 +100,7 @@ def test_a_slow_clock_that_disagrees_with_real_cores_fails_the_command_and_the_r
 ):
     results = pages.read(repository)
     pinned, slowed = (results[name]["cells"][-1] for name in ("check-pinned", "check-slow"))
-    slowed["kinds"]["writes"]["p50"] = factor * pinned["kinds"]["writes"]["p50"]
+    slowed["kinds"]["writes"]["p50"] = slowed["pooled_us"]["p50"] = factor * pinned["pooled_us"]["p50"]
     slowed["busy_share"] = busy_share
     monkeypatch.setattr(pages, "read", lambda _: results)
     monkeypatch.setattr(pages, "write", lambda *_: None)

@@ -8,7 +8,7 @@ import pytest
 
 from epaxos import cli
 from epaxos.bench.harness import sites
-from epaxos.bench.harness.sites import Measured, judge, links_off
+from epaxos.bench.harness.sites import Measured, Whole, judge, links_off
 from epaxos.bench.load.tally import Tally
 from epaxos.cli import demo
 from epaxos.topology import Matrix, bounds, load
@@ -33,6 +33,9 @@ def status(p50_us: int, *, count: int = 1200, fast: int = 1170, slow: int = 30, 
     }
 
 
+WHOLE = Whole(95_000, 246_000, 107_900.0)
+
+
 def links(matrix: Matrix, site: str, add_us: int = 400) -> dict[str, int]:
     return {peer: rtt_us + add_us for rtt_us, peer in matrix.nearest(site)}
 
@@ -48,7 +51,7 @@ def judged(matrix: Matrix, protocol: str = "epaxos", *, over_us: int = 1_000, **
 
 def test_the_table_of_a_good_run() -> None:
     assert (
-        sites.render(judged(GRYFF5), "epaxos", "CA")
+        sites.render(judged(GRYFF5), WHOLE, "epaxos", "CA")
         == """\
       waits     RTT       RTT   optimum  commit  commit  execution  execution  ex. p50 /    cold on  Raft from CA
 site  for    matrix  measured  computed     p50     p99        p50        p99    optimum  fast path      computed
@@ -59,8 +62,9 @@ IR    OR      145.0     145.4     145.0   146.0   292.0      147.0      294.0   
 OR    VA       93.0      93.4      93.0    94.0   188.0       95.0      190.0       1.02     99.1 %         131.0
 JP    OR      121.0     121.4     121.0   122.0   244.0      123.0      246.0       1.02     99.1 %         185.0
 ----  -----  ------  --------  --------  ------  ------  ---------  ---------  ---------  ---------  ------------
-mean          103.8     104.2     103.8   104.8   209.6      105.8      211.6       1.02     99.1 %         151.0
+all                                                           95.0      246.0
 
+The mean execution takes 107.9 ms. The computed means are 103.8 for the optimum, and 151.0 for Raft from CA.
 6000 commands answered, 120 of them on the one hot key (2.0 %); none failed.
 Hot commands on the fast path: 16.7 % (mean over the sites).
 Times in ms. Execution: from the intended send time to the reply; of it, the load generator's own \
@@ -68,6 +72,11 @@ delay: p99 0.1.
 
 Commit p50 within 5 % + 3 ms of the optimum at every site: yes"""
     )
+
+
+def test_the_row_of_all_sites_has_the_percentiles_of_their_commands() -> None:
+    near, far = tally(60_000, cold=900, hot=0), tally(200_000, cold=280, hot=20)
+    assert Whole.of([near, far]) == (60_000, 400_000, (900 * 60_000 + 280 * 200_000 + 20 * 400_000) / 1_200)
 
 
 def test_cold_commands_are_all_commands_without_the_watched() -> None:
@@ -81,13 +90,13 @@ def test_a_figure_without_enough_samples_is_not_claimed() -> None:
     result = judge(GRYFF5, "epaxos", "CA", few, hot_key="hot")
     assert (result.commit_p50_us, result.execute_p50_us) == (73_000, 72_000)
     assert (result.commit_p99_us, result.execute_p99_us, result.lag_p99_us) == (None, None, None)
-    text = sites.render([result], "epaxos", "CA")
+    text = sites.render([result], WHOLE, "epaxos", "CA")
     assert "–: too few samples." in text
     assert text.splitlines()[3].split()[6:10] == ["–", "72.0", "–", "1.00"]
     none = Measured(links(GRYFF5, "CA"), Tally(), status(0, count=0, fast=0, slow=24))
     silent = judge(GRYFF5, "epaxos", "CA", none, hot_key="hot")
     assert (silent.ratio, silent.cold_fast_share, silent.near_bound) == (None, None, False)
-    assert sites.render([silent], "epaxos", "CA").endswith("at every site: unknown (too few samples at CA)")
+    assert sites.render([silent], WHOLE, "epaxos", "CA").endswith("at every site: unknown (too few samples at CA)")
 
 
 @pytest.mark.parametrize(("over_us", "near"), [(0, True), (6_600, True), (6_601, False)])
@@ -99,12 +108,12 @@ def test_near_the_bound_is_five_percent_and_three_milliseconds(over_us: int, nea
 
 
 def test_the_verdict_names_the_sites_that_missed() -> None:
-    lines = sites.render(judged(GRYFF5, over_us=7_000), "epaxos", "CA").splitlines()
+    lines = sites.render(judged(GRYFF5, over_us=7_000), WHOLE, "epaxos", "CA").splitlines()
     assert lines[-1] == ("Commit p50 within 5 % + 3 ms of the optimum at every site: NO (CA 79.0 against 78.6 allowed)")
 
 
 def test_the_protocol_has_a_column_of_its_own_where_its_bound_is_not_the_optimum() -> None:
-    text = sites.render(judged(load("gcp13")), "epaxos", "IA")
+    text = sites.render(judged(load("gcp13")), WHOLE, "epaxos", "IA")
     assert " ".join(text.splitlines()[0].split()) == (
         "waits RTT RTT optimum epaxos commit commit execution execution ex. p50 / cold on Raft from IA"
     )
@@ -135,7 +144,7 @@ def test_failures_are_counted_and_their_words_shown_by_site() -> None:
     failed.because("BUSY try again: not applied")
     failed.because("no reply in time")
     result = judge(GRYFF5, "epaxos", "CA", Measured(links(GRYFF5, "CA"), failed, status(72_000)), hot_key="hot")
-    lines = sites.render([result], "epaxos", "CA").splitlines()
+    lines = sites.render([result], WHOLE, "epaxos", "CA").splitlines()
     assert "1200 commands answered, 24 of them on the one hot key (2.0 %); 2 rejected, 1 unknown, 3 unsent." in lines
     assert "  CA: 2 × BUSY try again: not applied" in lines
     assert "  CA: 1 × no reply in time" in lines
@@ -179,6 +188,7 @@ def test_the_demo_blames_a_busy_machine_only_with_evidence(
     result = demo.DemoResult(
         options=demo.DemoOptions(protocol=protocol),
         sites=tuple(judged(GRYFF5, protocol, **said)),
+        whole=WHOLE,
         leader="CA" if protocol == "raft" else None,
         raft_leader="CA",
         machine="a machine",

@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
 from epaxos.bench.experiments.compare import compare
+from epaxos.bench.load import trace
 from epaxos.bench.load.open_loop import OpenLoop, Site
 from epaxos.bench.load.pipelined import Pipelines
 from epaxos.bench.load.schedule import Arrival, Kind
@@ -24,10 +25,11 @@ from epaxos.bench.load.trace import read_trace
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import section
 from epaxos.errors import ConfigError
+from epaxos.topology import load as load_matrix
 from tests.conftest import WITHIN_S
 from tests.support.load import BEGINS_S, Server
 
-SITES = ("CA", "VA", "IR")
+MATRIX = load_matrix("gryff5", ["CA", "VA", "IR"])
 TRACE = "at_ms,site,op,keys\n0,CA,write,a b\n12.5,VA,read,a\n1250,CA,read-then-write,c\n"
 WANTED = {
     "CA": [Arrival(0, b"a", False, (b"b",)), Arrival(1_250_000, b"c", False, (), Kind.READ_THEN_WRITE)],
@@ -43,7 +45,7 @@ def _in_own_folder(tmp_path, monkeypatch):
 
 def read(text, encoding="utf-8"):
     Path("trace.csv").write_bytes(text.encode(encoding))
-    return read_trace(Path("trace.csv"), SITES, clients=2)
+    return read_trace(Path("trace.csv"), MATRIX, clients=2)
 
 
 def run(words):
@@ -67,6 +69,7 @@ def samples():
         TRACE.replace("\n12.5", "\n,,,\nat_ms,site,op,keys\n12.5"),
         ",keys,op,site,at_ms,note\n0,c,read-then-write,CA,1250,late\n1,a,read,VA,12.5\n2,a b,write,CA,0\n",
         TRACE.replace("\n0,", "\n1772366400000,").replace("12.5", "1772366400012.5").replace("1250", "1772366401250"),
+        TRACE.replace("\n0,", "\n1500000000 ms,").replace("12.5", "1500000012.5").replace("1250", "1500001250"),
         TRACE.replace("\n0,", "\n1e+05,").replace("12.5", "100012.5").replace("1250", "101250"),
         TRACE.replace("\n0,", "\n-1000,").replace("12.5", "-987.5").replace("1250", "250"),
         pytest.param(TRACE.replace("keys", "keys,body").replace("a b", "a b," + "v" * 200_000), id="long cell"),
@@ -83,8 +86,11 @@ def test_a_trace_is_read_as_people_save_it(text, encoding):
         (TRACE.replace("VA", "VAA"), "line 3: the matrix has no site 'VAA' (did you mean 'VA'?)"),
         (TRACE.replace("read,", "raed,"), "line 3: the op 'raed' is unknown (did you mean 'read'?)"),
         (TRACE.replace("read,a", "read"), "line 3: 0 keys"),
-        (TRACE.replace("read,a", "read,#N/A"), "line 3: '#N/A' does not look like keys"),
-        (TRACE.replace("read,a", "read,1.23E+15"), "line 3: '1.23E+15' does not look like keys"),
+        (TRACE.replace("a b", '"a\nb"'), "line 2: 'a\\nb' has several lines"),
+        *(
+            (f"at_ms,site,op,keys\n{at},CA,write,a\n", f"line 2: {at} is a Unix time in {unit}")
+            for at, unit in [(1583020800.5, "seconds"), (158 * 10**13, "microseconds"), (158 * 10**16, "nanoseconds")]
+        ),
         (TRACE.replace("a b", '"a,b"'), "line 2: 'a,b' may be one key or several: separate keys by spaces, or write"),
         (TRACE.replace("12.5", "1.23457e+06"), "line 3: '1.23457e+06' is not a time"),
         (TRACE.replace("a b", "a,b"), "line 2: 5 cells for 4 titles"),
@@ -120,6 +126,47 @@ def test_a_bad_row_is_named_by_its_line(text, message):
 def test_flags_that_contradict_a_trace_or_would_lose_a_file_are_refused(words, message):
     with pytest.raises(ConfigError, match=message):
         run(words)
+
+
+@pytest.mark.parametrize("bound", [{"COMMANDS_MAX": 1_000}, {"BYTES_MAX": 20_000}], ids=str)
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_the_size_of_a_trace_is_checked_before_any_row(bound, end, monkeypatch):
+    monkeypatch.setattr(trace, *next(iter(bound.items())))
+    assert read(f"at_ms,site,op,keys{end}" + f"0,CA,write,a{end}" * 1_000).counts == {"CA": 1_000}
+    with pytest.raises(ConfigError, match="a trace has at most"):
+        read(f"no titles{end}" + f"0,CA,write,a{end}" * 2_000)
+
+
+@pytest.mark.parametrize("mark", ["NA", "none", "#N/A", "1.23E+15"])
+def test_the_summary_of_a_trace_has_its_span_its_rate_and_its_hottest_key(mark):
+    rows = (f"{500 + at / 4},{('CA', 'VA')[at % 2]},write,{at if at % 3 else mark}" for at in range(81))
+    assert str(read("\n".join(["at_ms,site,op,keys", *rows]))) == (
+        f"81 commands in 0.02 s, 4,050 a second, 0 % reads, values of 16 bytes. The hottest key, {mark!r}, is in 33.3 %"
+        " of the commands, and 32.1 % of the writes conflict with another site's"
+    )
+
+
+@pytest.mark.parametrize(
+    ("rows", "contended"),
+    [
+        pytest.param("0,CA,write,a 10,CA,write,a", {}, id="one site"),
+        pytest.param("0,CA,write,a 10,VA,read,a 20,IR,write,b", {}, id="a read and another key"),
+        pytest.param("0,CA,write,a 1000,VA,write,a 2000,CA,write,a", {}, id="in turn"),
+        pytest.param("0,CA,write,a 10,VA,write,a 900,VA,write,a 950,CA,write,a", {"VA": 2, "CA": 1}, id="together"),
+        pytest.param("0,CA,write,a 10,VA,write,a 11000,CA,write,a", {"VA": 1}, id="long ago"),
+    ],
+)
+def test_a_write_is_contended_if_sites_write_its_key_together(rows, contended):
+    assert +read("\n".join(["at_ms,site,op,keys", *rows.split()])).contended == contended
+
+
+def test_samples_have_no_formula_and_keep_their_keys_distinct():
+    keys = ["=a", "'=a", "a", "+1", "-1", "@a", "b =a"]
+    read("at_ms,site,op,keys\n" + "".join(f"{at},CA,write,{key}\n" for at, key in enumerate(keys)))
+    Path("trace.csv").rename("=trace.csv")
+    run("--trace =trace.csv --samples samples.csv --protocols raft")
+    assert [row["keys"] for row in samples()] == ["'=a", "''=a", "a", "'+1", "'-1", "'@a", "b '=a"]
+    assert samples()[0]["workload"] == "'=trace.csv"
 
 
 def test_zipf_replaces_the_default_workloads():
@@ -179,6 +226,21 @@ def test_the_plan_adds_a_read_only_to_the_writes_that_have_one():
     write_trace((30, "CA", "write"), (10, "CA", "read-then-write"))
     (cell,) = run("--trace trace.csv --protocols epaxos")["cells"]
     assert cell["kinds"]["writes"]["computed"] == pytest.approx(1.25 * 72_000)
+
+
+def test_the_plan_counts_the_conflicts_of_each_site_of_a_trace():
+    """IR is outside the fixed quorum, so a contended write takes it a round trip to CA instead of VA."""
+    rows = (
+        f"{10 * at},{site},write,{key}"
+        for at in range(60)
+        for site, key in [[("CA", "hot"), ("IR", "hot"), ("VA", at)][at % 3]]
+    )
+    read("\n".join(["at_ms,site,op,keys", *rows]))
+    result = run("--trace trace.csv --protocols epaxos")
+    writes = result["cells"][0]["kinds"]["writes"]
+    assert writes["computed_medians"] == {"CA": 72_000, "VA": 72_000, "IR": 151_000}
+    assert writes["computed"] == pytest.approx(writes["mean"], rel=0.07)
+    assert "trace.csv: 60 commands in 0.59 s" in result["table"]
 
 
 def test_with_local_reads_the_best_leader_is_placed_for_the_writers():

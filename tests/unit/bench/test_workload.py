@@ -8,7 +8,7 @@ import pytest
 from epaxos.bench.experiments.compare import CompareOptions
 from epaxos.bench.harness.comparison import Seen, interval, summed
 from epaxos.bench.load.open_loop import Resp
-from epaxos.bench.load.schedule import Kind
+from epaxos.bench.load.schedule import Kind, draw
 from epaxos.bench.load.workload import YCSB, CellLoad
 from epaxos.errors import ConfigError
 from epaxos.topology import load as load_matrix
@@ -32,6 +32,16 @@ def test_a_workload_has_its_share_of_reads_and_reads_only_written_keys(name, rea
             kinds[each.kind] += 1
             assert len(set(each.keys)) == 3
     assert kinds == Counter({Kind.READ: reads, Kind.READ_THEN_WRITE if name == "ycsb-f" else Kind.WRITE: 400 - reads})
+
+
+@pytest.mark.parametrize("name", ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-f"])
+@pytest.mark.parametrize("records", [10_000, 1_000_000])
+def test_ycsb_keys_have_the_shares_of_ten_billion_items_whatever_the_records(name, records):
+    load = CellLoad(seconds=1, rate_per_s=2_000, hot_share=0, zipf_keys=records, **YCSB[name])
+    keys = Counter(each.key for client in draw(load.shape(), "A", "1") for each in client)
+    shares = [count / keys.total() for _, count in keys.most_common()]
+    assert shares[:2] == pytest.approx([1 / 26.47, 2**-0.99 / 26.47], rel=0.15)
+    assert sum(share**2 for share in shares) == pytest.approx(0.0025, rel=0.2), "two commands have the same key"
 
 
 def test_workload_d_inserts_and_reads_the_newest_key_most():
