@@ -46,7 +46,7 @@ def serve_object() -> Iterator[Callable[[Callable[[], Replicated]], str]]:
             data = stack.enter_context(tempfile.TemporaryDirectory(prefix="epaxos-test-"))
             log = stack.enter_context(closing(_Log(faults)))
             handle = stack.enter_context(replicate(cls, Config.parse(text), "test", data=data, clients=True, log=log))
-            cast(ObjectMachine, replica_of(handle)._replica.machine).is_thorough = True
+            cast(ObjectMachine, replica_of(handle)._replica.machine).outliner.is_thorough = True
             return address
 
         yield serve

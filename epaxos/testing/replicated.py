@@ -19,7 +19,6 @@ from epaxos.objects.commands import SEED_BYTES, Header
 from epaxos.objects.decided import RUNNING, Decided, KeyClock
 from epaxos.objects.replicated import Replicated
 from epaxos.objects.schema import schema_of
-from epaxos.objects.values import encoder_of
 from epaxos.testing.checkers.objects import Recorded, SortingMachine, record, reversed_order
 from epaxos.testing.machines import COUNT, SHOWN_BYTES, MachineFault, MachineReport, Make, apply, check_machine, save
 
@@ -126,7 +125,7 @@ class _Checked(SortingMachine):
                 raise TypeError(f"a {type(array).__name__} needs a converter that brings back its type: {lost}")
 
         if arrays := {kind: form._replace(check=check) for kind, form in codec.forms.items() if _is_array(kind)}:
-            self.stored.digests(encoder_of(codec.forms | arrays))
+            self.stored.digests(arrays)
 
 
 def _is_array(kind: type) -> bool:

@@ -13,10 +13,10 @@ from epaxos.storage.directory import DataDirectory
 from epaxos.storage.identity import OLDEST_VERSION
 from tests.compat import objects, program
 from tests.compat.evaluating import until
-from tests.compat.releases import HERE, extract, release
+from tests.compat.releases import HERE, RELEASES, extract, release
 from tests.compat.restarts import NAMES, Restart
 
-OLD = release("0.11.0")
+OLD = [each for each in RELEASES if each.schema < OLDEST_VERSION][-1]
 
 
 def versions(directory):
@@ -87,7 +87,7 @@ def test_a_new_read_replica_finishes_no_upgrade(tmp_path, cluster_text):
         peer, client = cluster.ports[6:]
         table = f'name = "JP"\npeer = "127.0.0.1:{peer}"\nclient = "127.0.0.1:{client}"\nread_replica = true'
         file.write_text(f"{file.read_text()}\n[[replica]]\n{table}\n")
-        for voter in cluster.start(NAMES, release("0.12.0").source):
+        for voter in cluster.start(NAMES, RELEASES[-1].source):
             voter("replica.append(b'one', retry_s=60)")
         cluster.start(["JP"])
         until(lambda: "finish-upgrade" in (tmp_path / "JP.log").read_text(), "the read replica names the remedy")

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from epaxos.embedding.kinds import is_model
+from epaxos.machines.copying import FROZENDICT
 from epaxos.objects.encoding.dry_runs import DryRun, DryRunner, HasFinalizer
 from epaxos.objects.encoding.forms import (
     BUILT_IN,
@@ -51,8 +52,8 @@ def checking_forms(
     for kind, form in forms.items():
         checks: list[Check | None] = []
         if form.tag == BUILT_IN:
-            if changing and issubclass(kind, set | frozenset | dict):
-                holders: set[type] = {frozenset, *(each for each in forms if issubclass(each, tuple))}
+            if changing and issubclass(kind, set | frozenset | Mapping):
+                holders: set[type] = {frozenset, *(each for each in forms if issubclass(each, tuple | FROZENDICT))}
                 checks.append(partial(_check_keys, losses, changing | holders))
             if kind in (Counter, OrderedDict):
                 checks.append(partial(_check_unstored, losses, vars))

@@ -1,6 +1,6 @@
-"""Converters for the IP addresses, URLs and secrets that a program's annotations name.
+"""Converters for IP addresses, and for the URLs and secrets of pydantic.
 
-They are not built-in forms, so they are among `Codec.names`: a call with one is refused while a voter cannot read it.
+They are not built-in forms, so they are among `Codec.names`: a result with one is refused to a worker that lacks it.
 Signatures and stored annotations omit them, so that an upgrade of epaxos does not look like a change of the class.
 """
 
@@ -14,6 +14,8 @@ from typing import Any, Final
 
 from epaxos.objects.encoding.forms import Converter, Form, converted_form
 
+STANDARD_MODULES: Final = ("ipaddress", "pydantic", "pydantic_core")
+"""The modules that have these classes under their own names."""
 _ANY_IP: Final[dict[str, tuple[type, ...]]] = {
     "IPvAnyAddress": (ipaddress.IPv4Address, ipaddress.IPv6Address),
     "IPvAnyInterface": (ipaddress.IPv4Interface, ipaddress.IPv6Interface),

@@ -127,11 +127,11 @@ def test_two_features_survive(release, head, names):
     old = release(head, *lines)
     schema, thing = schema_of(old.Office), old.Thing(count=5)
     assert not unsaveable(schema) and not refusal(old, old)
-    before = schema.codec.encoder.encode(thing)
+    before = schema.codec.encode(thing)
     expected = [plain(getattr(thing, name)) for name in names]
     for name in ("second", "third"):
         getattr(thing, name, None)
-    assert schema.codec.encoder.encode(thing) == PyEncoder(schema.codec.forms, TypeError).encode(thing) == before
+    assert schema.codec.encode(thing) == PyEncoder(schema.codec.forms, TypeError).encode(thing) == before
     call, _ = schema.methods["echo"].encode((thing,), {})
     result = result_of(schema.codec, cbor2.loads(ObjectMachine(old.Office).apply(array_of([call])))[0])
     snapshot = frozen(old, thing)
