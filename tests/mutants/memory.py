@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from epaxos.command import ALLOWANCE_SINCE
+from epaxos.command import TRIES_SINCE
 from epaxos.kv.machine import PyKv
-from epaxos.machines.interface import Risk
 from tests.integration.operation import test_memory_limit as shell
 from tests.kit.mutants import Mutant
 from tests.unit.engine import test_memory as engine, test_pressure as disk
-from tests.unit.kv import test_allowance as kv
+from tests.unit.kv import test_allowance as kv, test_whole_transactions as transactions
 
 _MIB: Final = 1 << 20
 _BATCHING: Final = "engine.batching."
@@ -103,68 +102,106 @@ _ROWS: Final = {
     ),
     # -- scripts
     "no-allowance": (
-        (_BATCHING + "headroom", "if batch.version >= ALLOWANCE_SINCE else", "if False else"),
-        engine.test_a_batch_of_scripts_carries_the_room_of_the_poorest_voter,
-        *(100 * _MIB, ALLOWANCE_SINCE, 64 * _MIB),
+        (_BATCHING + "headroom", "return batch.allowing(allowance)", "return batch"),
+        engine.test_at_version_12_one_batch_of_scripts_carries_the_room_of_the_poorest_voter,
+        *(100 * _MIB, 64 * _MIB),
     ),
-    "an-endless-pool": (
-        (_BATCHING + "headroom", " - sum(self._reserved.values())", ""),
-        engine.test_the_allowances_in_flight_fit_together,
+    "endless-first-tries": (
+        (_BATCHING + "headroom", "sum(self._reserved.values()) >=", "0 >="),
+        engine.test_the_allowances_of_all_voters_fit_together,
+        81,
     ),
-    "no-wait-for-the-pool": (
-        (_BATCHING + "headroom", "self._left_bytes() < LEAST_ALLOWANCE.keep_bytes", "False"),
-        engine.test_the_allowances_in_flight_fit_together,
+    "one-script-takes-all-room": (
+        (_BATCHING + "headroom", "Allowance.within(room_bytes // 2,", "Allowance.within(room_bytes,"),
+        engine.test_the_allowances_of_all_voters_fit_together,
+        321,
     ),
-    "many-trials": (
-        (_BATCHING + "headroom", "return bool(self._trial)", "return False"),
-        engine.test_unproven_scripts_wait_for_the_trial_in_flight,
+    "no-whole-allowance": (
+        (_BATCHING + "queue", "RETRIED * self.context.has_scripts(packed)", "0"),
+        engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
-    "many-batches-with-loops": (
-        (_BATCHING + "headroom", "len(self._looping) >= LOOPING_BATCHES", "False"),
-        engine.test_a_proven_script_that_turns_endless_runs_in_few_batches_and_fails_no_honest_call,
+    "many-retried-batches": (
+        (_BATCHING + "headroom", "any(self._in_flight.open[RETRIED:]) or ", ""),
+        engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
-    "a-burst-of-loops": (
-        (_BATCHING + "headroom", "self._now_us < due_us", "False"),
-        engine.test_batches_of_scripts_with_loops_are_spread_over_a_round_trip,
+    "a-retry-waits-for-no-first-try": (
+        (_BATCHING + "headroom", " or any(name in batches for name in self._earlier)", ""),
+        engine.test_a_burst_of_endless_scripts_shares_one_retried_batch,
     ),
-    "loops-are-not-seen": (
-        ("kv.scripting.scripts", "can_loop=script.can_loop", "can_loop=False"),
-        kv.test_a_script_that_may_not_end_is_known_by_its_source,
-        *(PyKv, "while false do end", Risk.LOOPING),
+    "a-decided-first-try-is-safe": (
+        (_BATCHING + "connection_order", " or proposed.batch.allowance", ""),
+        engine.test_a_write_waits_for_a_decided_batch_that_may_postpone_its_predecessor,
     ),
-    "one-small-call-proves": (
-        ("kv.keyspace.trials", "max(worst, call) if is_recent else call", "call"),
-        kv.test_a_script_is_proven_by_its_recent_calls,
+    "a-write-overtakes-a-reading-script": (
+        (_BATCHING + "headroom", "also_whole=True", "also_whole=False"),
+        engine.test_a_write_does_not_overtake_a_postponed_read_of_the_whole_state,
+    ),
+    "a-postponed-command-uses-its-number": (
+        ("sessions.table", "session.executed = NumberSet(below + above)", "pass"),
+        engine.test_a_postponed_command_keeps_its_number_in_a_session,
+        False,
+    ),
+    "a-batch-never-ends": (
+        ("kv.keyspace.budget", "self.ended.add(_only_reads(command))", "pass"),
+        kv.test_a_script_fails_for_memory_only_with_a_whole_allowance_to_itself,
+        PyKv,
+    ),
+    "a-read-ends-writes": (
+        ("kv.keyspace.budget", "self.ended.add(_only_reads(command))", "self.ended.add(False)"),
+        kv.test_a_postponed_read_ends_its_batch_only_for_reads,
+        PyKv,
+    ),
+    "a-shared-allowance-is-final": (
+        ("kv.keyspace.budget", "bool(self._bound and self._shares)", "False"),
+        kv.test_a_script_fails_for_memory_only_with_a_whole_allowance_to_itself,
         PyKv,
     ),
     "each-script-keeps-all": (
-        ("kv.scripting.scripts", "sums.kept_bytes += kept_bytes", "pass"),
-        kv.test_scripts_of_a_batch_share_what_they_may_keep,
-        *(PyKv, False),
+        ("kv.scripting.scripts", "sums.kept_bytes += budget.grown - grown_bytes", "pass"),
+        kv.test_a_script_fails_for_memory_only_with_a_whole_allowance_to_itself,
+        PyKv,
     ),
     "unbounded-tables": (
-        ("kv.lua.run", "min(self.objects, object_bytes // ENTRY_BYTES)", "self.objects"),
-        kv.test_script_is_undone_within_its_allowance,
-        *(PyKv, "local t = {} for i = 1, 1e5 do t[i] = {} end"),
+        ("kv.lua.run", "self.memory -= ENTRY_BYTES * objects", "pass"),
+        kv.test_all_memory_of_a_script_comes_from_one_account,
+        "tables",
     ),
     "unbounded-copies-of-strings": (
-        ("kv.scripting.journal", "self._copied_bytes += size_bytes", "pass"),
+        ("kv.commands.journal", "run.hold(size_bytes)", "pass"),
         kv.test_script_is_undone_within_its_allowance,
-        *(PyKv, "for i = 2, #KEYS do redis.call('APPEND', KEYS[i], 'x') end"),
+        *(PyKv, "for i = 2, #KEYS do redis.call('APPEND', KEYS[i], 'x') end", TRIES_SINCE),
     ),
-    "short-words-are-free": (
-        ("kv.scripting.calls", "WORD_BYTES * words if budget.allowance else 0", "0"),
-        kv.test_script_is_undone_within_its_allowance,
-        *(PyKv, "for i = 1, 5000 do redis.call('RPUSH', KEYS[1], i) end"),
+    "each-script-has-a-new-journal": (
+        ("kv.scripting.scripts", " - run.host.journal.held_bytes", ""),
+        kv.test_the_scripts_of_a_transaction_share_the_memory_of_its_journal,
+    ),
+    "only-contents-are-charged": (
+        ("kv.scripting.calls", "budget.grow(added_bytes)", "pass"),
+        kv.test_a_script_is_charged_about_what_the_store_keeps,
+        "copy small-zset k#",
+    ),
+    "replaced-values-are-free": (
+        ("kv.keyspace.budget", "self.built += len(args)", "pass"),
+        kv.test_a_script_is_charged_for_the_values_that_it_replaces,
     ),
     "waste-adds-up": (
         ("kv.scripting.scripts", "run.steps //= _SHORT_SHARE", "pass"),
-        kv.test_scripts_after_an_endless_one_get_few_steps_from_version_12_on,
-        PyKv,
+        kv.test_scripts_after_endless_ones_get_few_steps_from_version_12_on,
+        *(PyKv, TRIES_SINCE, 2),
     ),
     "reads-take-from-writes": (
         ("kv.keyspace.budget", "setdefault(_only_reads(self._command),", "setdefault(False,"),
         kv.test_an_endless_read_takes_no_steps_from_writes,
+        PyKv,
+    ),
+    "a-limit-cuts-a-transaction": (
+        ("kv.commands.transactions", "journal.undo()", "pass"),
+        transactions.test_a_limit_undoes_the_commands_before_it_and_runs_none_after_it,
+        *(PyKv, transactions.OVER_BUDGET, 2),
+    ),
+    "a-renamed-value-counts-as-copied": (
+        ("kv.commands.journal", "self._whole.discard(step.target.key)", "pass"),
+        transactions.test_values_that_move_between_keys_are_undone,
         PyKv,
     ),
     "waste-stays-in-the-log": (

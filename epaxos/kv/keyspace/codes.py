@@ -49,6 +49,9 @@ class Op(enum.IntEnum):
     WITHIN = 0xC8
 
 
+SCRIPT_OPS: Final = (Op.EVAL, Op.EVAL_RO, Op.EVALSHA, Op.EVALSHA_RO, Op.WITHIN)
+"""The operations that may run a script."""
+
 SET_NX: Final = OPTION_1
 """SET only if there is no value."""
 SET_XX: Final = OPTION_2

@@ -37,7 +37,8 @@ def test_a_large_reply_is_refused_before_it_is_built(machine: Machine) -> None:
 
 def test_the_commands_of_a_transaction_share_one_budget() -> None:
     reply = check(b"set k a^30000\nmulti\nget k\nget k\nget k\nincr n\nexec")[-1]
-    assert reply.count(b"$30000") == 2 and reply.count(OVER) == 1 and reply.endswith(b":1\r\n")
+    assert reply.startswith(OVER)
+    assert check(b"set k a^30000\nmulti\nget k\nget k\nincr n\nexec")[-1].endswith(b":1\r\n")
 
 
 @both

@@ -130,10 +130,11 @@ def test_a_limit_of_steps_is_added_to_the_budget_of_a_transaction_once(monkeypat
     monkeypatch.setattr("epaxos.kv.keyspace.budget.STEPS", 1_000)
     source = "redis.call('incr', KEYS[1]) for _ = 1, 10000 do end"
     (entry,) = evaluated(source, b"n", args=(b"50000",))
-    together = exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [(entry._replace(flags=scripts.WITH_LIMIT),)] * 5)
     kv = PyKv()
-    kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), pack_commands(bytes(16), [together]), 0, 1, LAST_VERSION), [1])
-    assert kv.get(b"n") == b"2"
+    for calls in 2, 3:
+        together = exec_command(Op.EXEC, Op.WATCH, bytes(16), [], [(entry._replace(flags=scripts.WITH_LIMIT),)] * calls)
+        kv.apply_batch(Batch.of(BatchNumber(0, 1, 1), pack_commands(bytes(16), [together]), 0, 1, LAST_VERSION), [1])
+        assert kv.get(b"n") == b"2"
 
 
 HOARDS = (

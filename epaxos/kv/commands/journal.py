@@ -1,7 +1,8 @@
-"""The undo journal of a script: it records the script's changes, so that they can be undone.
+"""The undo journal of a script or a transaction: it records their changes, so that they can be undone.
 
-Most commands of scripts change a few elements, and only those are kept as they were. After any other command the whole
-value is: it is copied once. The store itself records the parts of strings that it overwrites.
+Most commands change a few elements, and only those are kept as they were. Before any other change of a list or stream,
+the whole value is copied once. The store itself records the parts of strings that it overwrites. Messages and keyspace
+notifications wait until the journal is closed.
 """
 
 from __future__ import annotations
@@ -10,19 +11,19 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple, cast
 
-from epaxos.command import Command
+from epaxos.command import WHOLE, Command
 from epaxos.kv import older
 from epaxos.kv.commands.lists import LEFT
 from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.registry import OPERATIONS, Undo
+from epaxos.kv.commands.strings import append, setbit, setrange
 from epaxos.kv.keyspace.budget import BYTES_A_STEP
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.keyspace.sorted_set import Item, SortedSet
-from epaxos.kv.keyspace.store import Container, Edit, Extras, Hash, List, Set, Store, String, Taken, Value
+from epaxos.kv.keyspace.store import Container, Edit, Extras, Hash, List, Script, Set, Store, String, Taken, Value
 from epaxos.kv.keyspace.stream import Stream
-from epaxos.kv.lua.run import Exhausted, Run
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.lua.run import ENTRY_BYTES, Exhausted, Run
 
 COPIED_A_STEP: Final = 16
 """How many elements are copied in the time of a step of a script."""
@@ -31,9 +32,13 @@ _ELEMENT_BYTES: Final[dict[type[Container], int]] = {Hash: 96, Set: 96, SortedSe
 _OLDER_ELEMENT_BYTES: Final = 32
 """The same for all types, below `older.UNCOPIED_SINCE`."""
 _KEY_STEPS: Final = 3
-"""The work and the memory of keeping a key."""
+"""The work of keeping a key."""
+RECORD_BYTES: Final = 384
+"""The memory of the journal for one key of a command, or for a message, without their contents."""
+_MEMBER_BYTES: Final = 128
+"""The same for a member that a command names."""
 
-_IN_PLACE: Final = frozenset(TABLE[name].op for name in (b"append", b"setbit", b"setrange"))
+_IN_PLACE: Final = frozenset((append.code, setbit.code, setrange.code))
 _OF_THE_LEFT: Final = (Undo.PUSH_LEFT, Undo.POP_LEFT)
 _OF_AN_END: Final = (*_OF_THE_LEFT, Undo.PUSH_RIGHT, Undo.POP_RIGHT)
 _POPS: Final = (Undo.POP_LEFT, Undo.POP_RIGHT)
@@ -129,52 +134,102 @@ class _End(NamedTuple):
         value.extendleft(gone) if self.is_left else value.extend(gone)
 
 
+class _Renamed(NamedTuple):
+    """A value that has moved from `key` to `target`, and the value that it has replaced there."""
+
+    key: bytes
+    value: Value
+    target: _Whole
+
+    def undo(self, store: Store) -> None:
+        # After later commands and their undoing, the target may have the same content in another object.
+        store.values[self.key] = store.values.get(self.target.key, self.value)
+        self.target.undo(store)
+
+
 class Journal:
-    """The keys that a script may have changed, as they were."""
+    """The keys that a script or a transaction may have changed, as they were.
+
+    Call `keep`, `keep_all` or `keep_command` before a command, and `settle` after it.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._steps: list[_Whole | _Fields | _Scores | _Taken | _Expiring | _End] = []
+        self._is_older = not store.budget.has_tries
+        self._steps: list[_Whole | _Fields | _Scores | _Taken | _Expiring | _End | _Renamed] = []
         """The steps that restore the old values. They are applied from the last to the first."""
+        self._unsettled: list[_Whole | _Renamed] = []
+        """The steps that are needed only if the running command takes the value from their key."""
         self._whole: set[bytes] = set()
         """The keys with a `_Whole`. Later changes of them need no step."""
         self._extras: dict[bytes, Extras] = {}
         """What each key had besides its value, before its first change."""
         self._edits: list[Edit] = []
-        self._copied_bytes = 0
+        self._scripts: dict[bytes, Script] | None = None
+        self.held_bytes = 0
+        """The memory of the journal, which each script of a transaction finds in use."""
         store.edits = self._edits
         store.on_taken = self._keep_taken
+        store.channels.held = []
 
     def close(self) -> None:
-        """Stop recording."""
+        """Stop recording, and hand out the messages that `undo` has not dropped."""
         self._store.edits = self._store.on_taken = None
+        self._store.channels.release()
+
+    def hold(self, run: Run, size_bytes: int) -> None:
+        """Count memory that stays in use until the journal is closed. Raises Exhausted."""
+        if not self._is_older:
+            self.held_bytes += size_bytes
+            run.hold(size_bytes)
+
+    def count_record(self, run: Run, size_bytes: int) -> None:
+        """As `hold`, for small objects. They also count in a batch without an `Allowance`."""
+        if not self._is_older:
+            self.held_bytes += size_bytes
+            run.create(size_bytes // ENTRY_BYTES)
+
+    def keep_command(self, run: Run, command: Command) -> None:
+        """Take note that a command of a transaction is about to write."""
+        if OPERATIONS[command[0].op].undo is not Undo.SCRIPTS:
+            for _, flags, key, payload in command:
+                self.keep_all(run) if flags & WHOLE else self.keep(run, key, command, payload)
+        elif self._scripts is None:
+            self._scripts = dict(self._store.scripts.items())
 
     def keep(self, run: Run, key: bytes, command: Command, payload: bytes) -> int:
         """Take note that a command is about to change `key`. Return how many elements were copied.
 
         `payload` is that of the key's entry.
         """
-        if key in self._whole:
-            return 0
         op = command[0].op
+        undo = OPERATIONS[op].undo
+        if undo is Undo.RENAME and not self._is_older:
+            self._keep_renamed(run, key, command)
+            return 0
+        if key in self._whole:
+            if op in _IN_PLACE:  # the store records an `Edit`
+                self.count_record(run, RECORD_BYTES)
+            return 0
         value = self._store.values.get(key)
         if value is None and op == Op.DEL:  # queues delete several keys for each job, and most do not exist
             return 0
+        self.count_record(run, RECORD_BYTES + len(key))
         self._keep_extras(key)
         if value is None or isinstance(value, String):
             if value is not None and self._store.version >= older.IN_PLACE_SINCE:
                 run.work(len(value) // BYTES_A_STEP)  # the first change in place may need a copy
                 if op in _IN_PLACE:
-                    self._count_copy(len(value))
+                    self._count_copy(run, len(value))
             self._keep_whole(key, value)
             return 0
-        args, undo = unpack_args(payload) or [], OPERATIONS[op].undo
-        if undo is Undo.MEMBERS and isinstance(value, Hash | Set):
-            there = {arg: value[arg] for arg in args if arg in value}
-            self._steps.append(_Fields(key, type(value), there, [arg for arg in args if arg not in there]))
-            return len(args)
-        if undo is Undo.MEMBERS and isinstance(value, SortedSet):
-            self._steps.append(_Scores(key, {arg: value.score(arg) for arg in args}))
+        if undo is Undo.MOVED_MEMBER and not self._is_older:
+            undo = Undo.MEMBERS
+            payload = command[0].payload
+        args = unpack_args(payload) or []
+        if undo is Undo.MEMBERS and isinstance(value, Hash | Set | SortedSet):
+            self.count_record(run, _MEMBER_BYTES * len(args) + len(payload))
+            self._keep_members(key, value, args)
             return len(args)
         if undo in _OF_AN_END and isinstance(value, List):
             count = 0 if undo not in _POPS else max(parse_i64(args[0]) or 0, 0) if args else 1
@@ -184,10 +239,40 @@ class Journal:
             return len(last)
         if self._store.version >= older.UNCOPIED_SINCE and self._keep_uncopied(key, value, command):
             return 0
+        if not (self._is_older or isinstance(value, List | Stream)):
+            self._unsettled.append(_Whole(key, value))
+            return 0
         self._keep_whole(key, value)
         if op != Op.DEL:  # which leaves the value as it is
             self._copy(run, key, value)
         return size_of(value)
+
+    def settle(self) -> None:
+        """Take note of the values that the last command has replaced, removed or renamed."""
+        for step in self._unsettled:
+            if self._store.values.get(step.key) is step.value:
+                continue
+            self._steps.append(step)
+            if isinstance(step, _Whole):
+                self._whole.add(step.key)
+            else:  # the target now has a value that was not copied
+                self._whole.discard(step.target.key)
+        self._unsettled.clear()
+
+    def _keep_members(self, key: bytes, value: Hash | Set | SortedSet, members: list[bytes]) -> None:
+        if isinstance(value, SortedSet):
+            self._steps.append(_Scores(key, {each: value.score(each) for each in members}))
+        else:
+            there = {each: value[each] for each in members if each in value}
+            self._steps.append(_Fields(key, type(value), there, [each for each in members if each not in there]))
+
+    def _keep_renamed(self, run: Run, key: bytes, command: Command) -> None:
+        self.count_record(run, RECORD_BYTES + len(key))
+        self._keep_extras(key)
+        source = command[0].key
+        values = self._store.values
+        if key != source and source in values:
+            self._unsettled.append(_Renamed(source, values[source], _Whole(key, values.get(key))))
 
     def _keep_uncopied(self, key: bytes, value: Container, command: Command) -> bool:
         """Keep the little that a command may change, or return False if that takes a copy."""
@@ -208,9 +293,9 @@ class Journal:
             self._steps.append(_Taken(key, isinstance(value, SortedSet), gone))
 
     def _copy(self, run: Run, key: bytes, value: Container) -> None:
-        """Let the script change a copy of a collection. Raises Exhausted if that does not fit."""
+        """Let commands change a copy of a collection. Raises Exhausted if that does not fit."""
         if self._store.version >= older.UNCOPIED_SINCE:
-            self._count_copy(_ELEMENT_BYTES[type(value)] * size_of(value))
+            self._count_copy(run, _ELEMENT_BYTES[type(value)] * size_of(value))
         else:
             run.surcharge(0, _OLDER_ELEMENT_BYTES * size_of(value))
         self._store.renew(key, value)
@@ -218,17 +303,23 @@ class Journal:
     def keep_all(self, run: Run) -> int:
         """Take note that all keys are about to go. Return how many there are."""
         run.surcharge(_KEY_STEPS * len(self._store.values))
+        self.hold(run, RECORD_BYTES * len(self._store.values))
         for key, value in self._store.values.items():
             if key not in self._whole:
                 self._keep_extras(key)
-                self._keep_whole(key, value)
+                if self._is_older:
+                    self._keep_whole(key, value)
+                else:
+                    self._unsettled.append(_Whole(key, value))
         return len(self._store.values)
 
-    def _count_copy(self, size_bytes: int) -> None:
-        """Count a value that may exist twice until the script ends. Whether it does differs between replicas."""
-        self._copied_bytes += size_bytes
-        if (allowance := self._store.budget.allowance) and self._copied_bytes > allowance.run_bytes // 2:
-            raise Exhausted("the values that it changes take too much memory")
+    def _count_copy(self, run: Run, size_bytes: int) -> None:
+        """Count a value that may exist twice until the journal is closed. Whether it does differs between replicas."""
+        self.hold(run, size_bytes + size_bytes // 8)  # Python gives a growing value an eighth more
+        if self._is_older:
+            self.held_bytes += size_bytes
+            if (allowance := self._store.budget.allowance) and self.held_bytes > allowance.run_bytes // 2:
+                raise Exhausted("the values that it changes take too much memory")
 
     def _keep_extras(self, key: bytes) -> None:
         if key not in self._extras:
@@ -239,10 +330,15 @@ class Journal:
         self._steps.append(_Whole(key, value))
 
     def undo(self) -> None:
-        """Give all keys back what they had."""
+        """Give all keys back what they had, and drop the messages."""
+        self.settle()
         for edit in reversed(self._edits):
             edit.undo()
         for step in reversed(self._steps):
             step.undo(self._store)
         for key, extras in self._extras.items():
             self._store.restore(key, self._store.values.get(key), extras)
+        if self._scripts is not None:
+            self._store.scripts.clear()
+            self._store.scripts.update(self._scripts)
+        self._store.channels.held = []
