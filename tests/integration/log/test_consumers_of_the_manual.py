@@ -31,7 +31,6 @@ async def test_tail_keeps_its_place_while_reads_use_up_the_log(autojump_clock, c
     async with running(small(cluster_text(1), log_bytes=64 * KIB), tail.Ledger) as cluster:
         ca = cluster.replicas["CA"]
         await ca.propose(b"alice 1", writes=[b"alice"])
-        entry = await anext(ca.log(after=""))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(tail.follow, ca, db)
             while (await ca.snapshot()).checkpoint < 4:
@@ -40,7 +39,7 @@ async def test_tail_keeps_its_place_while_reads_use_up_the_log(autojump_clock, c
             await trio.sleep(11)
             nursery.cancel_scope.cancel()
         with pytest.raises(epaxos.LogTruncated):
-            await anext(ca.log(after=entry.position))
+            await anext(ca.log(after=""))
         [(saved,)] = db.execute("SELECT position FROM saved")
         assert [each async for each in ca.log(after=saved, follow=False)] == []
 
