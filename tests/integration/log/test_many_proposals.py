@@ -216,3 +216,16 @@ async def test_sessions_whose_copies_never_come_are_ended_before_they_fill_the_t
 async def lose(scope, pieces):
     scope.cancel()
     await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+async def test_list_after_a_cancelled_one_gets_its_own_results(autojump_clock, is_sent):
+    async with open_test_cluster(History, round_trip_ms=140) as cluster:
+        ca = cluster.replicas["CA"]
+        await ca.propose_many(rows(1), retry_s=30)
+        ask_many = ca.dispatcher.ask_many
+        with trio.move_on_after(0.1) as scope:
+            with mock.patch.object(ca.dispatcher, "ask_many", ask_many if is_sent else partial(lose, scope)):
+                await ca.propose_many([(b"gone", [b"k"])] * 2, retry_s=30)
+        first = 4 if is_sent else 2
+        assert await ca.propose_many(rows(2), retry_s=30) == [b"%d" % first, b"%d" % (first + 1)]
