@@ -1,7 +1,8 @@
 """Print requirements of `pyproject.toml`, as pip takes them.
 
     python tests/requirements.py EXTRA     # those of an extra; `pip install .[EXTRA]` would compile the product again
-    python tests/requirements.py lowest    # the lowest allowed version of each package that the tests import
+    python tests/requirements.py tests     # each package that the tests import
+    python tests/requirements.py lowest    # the lowest allowed version of each of those
 
 `make test-lowest` installs the latter: a lower bound that no test ever runs with is a guess.
 """
@@ -25,11 +26,17 @@ def of_extra(name: str) -> list[str]:
     return found
 
 
+def of_tests() -> list[str]:
+    """The requirements of the product and of its tests."""
+    return [*PROJECT["dependencies"], *of_extra("test")]
+
+
 def lowest() -> list[str]:
     """`name==version` for each requirement. Raises ValueError for one that is not `name>=version`."""
-    bounds = (requirement.split(">=") for requirement in [*PROJECT["dependencies"], *of_extra("test")])
+    bounds = (requirement.split(">=") for requirement in of_tests())
     return [f"{name}=={version}" for name, version in bounds]
 
 
 if __name__ == "__main__":
-    print(*(lowest() if sys.argv[1] == "lowest" else of_extra(sys.argv[1])), sep="\n")
+    named = {"lowest": lowest, "tests": of_tests}.get(sys.argv[1])
+    print(*(named() if named else of_extra(sys.argv[1])), sep="\n")

@@ -28,6 +28,7 @@ jobs:
         with:
           fetch-depth: 0 # tests/compat reads the released commits
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3 # for Python 3.15
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
