@@ -11,6 +11,7 @@ from epaxos.engine.apply import applier, results
 from epaxos.engine.apply.applied_log import within
 from epaxos.machines.interface import PlainLog
 from epaxos.testing import cluster as open_test_cluster
+from epaxos.testing.virtual.disk import VirtualStore
 from tests.support.internal_limits import internal_limits
 
 pytestmark = pytest.mark.trio
@@ -70,12 +71,16 @@ async def test_admission_cuts_batches_by_the_size_of_recent_results(autojump_clo
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 @pytest.mark.parametrize("absence", ["stalled disk", "stopped", "another epoch", "no machine"])
-async def test_results_of_missed_commands_overrun_no_disk(autojump_clock, protocol, absence):
+async def test_results_of_missed_commands_overrun_no_disk(autojump_clock, monkeypatch, protocol, absence):
     machine = mock.Mock(side_effect=Padder)
+    backlogs = []
+    write = VirtualStore.write
+    monkeypatch.setattr(
+        VirtualStore, "write", lambda store, batch: write(store, batch) or backlogs.append(store.backlog_bytes)
+    )
     with internal_limits(unsynced_reply_bytes=MIB, history_page_bytes=10 * KIB):
         async with open_test_cluster(lambda: machine(), protocol=protocol) as cluster:
             ca, disk = cluster.replicas["CA"], cluster._sites.disks["IR"]
-            disk.backlog_bytes_max = 4 * MIB
             await cluster.stop("IR")
             if absence == "no machine":
                 machine.side_effect = PlainLog
@@ -97,7 +102,7 @@ async def test_results_of_missed_commands_overrun_no_disk(autojump_clock, protoc
                 await cluster.start("IR")
             await cluster.replicas["IR"].propose(b"1", writes=[b"k"], retry_s=60)
             assert await logged_sizes(cluster.replicas["IR"]) == [200 * KIB] * 60 + [1]
-            assert not disk.failure
+    assert max(backlogs) < 2 * MIB
 
 
 @pytest.mark.parametrize("is_older", [False, True])
