@@ -97,8 +97,8 @@ def test_calls_come_from_threads_asyncio_and_trio(file):
             desk.draw(5)
         with pytest.raises(epaxos.Rejected, match="too_large"):
             desk.draw("x" * 20_000_000)
-        with pytest.raises(TypeError, match="has no replica"):
-            epaxos.follow(desk)
+        with pytest.raises(AttributeError, match="a worker has no 'status'"):
+            epaxos.replica_of(desk).status()
     assert [asyncio.run(awaited()), trio.run(awaited)] == [(17, 17), (18, 18)]
     with pytest.raises(epaxos.Rejected, match="outside of its `with`"):
         desk.count()

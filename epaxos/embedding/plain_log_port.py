@@ -1,0 +1,72 @@
+"""Lets `connect` append to a plain log. The call is CBOR [key or null, payload], in the worker's session."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final, NamedTuple
+
+from epaxos import cbor
+from epaxos.config.security import UserConfig
+from epaxos.embedding.consumer_port import LOG, key_in
+from epaxos.embedding.lag import is_any
+from epaxos.embedding.object_port import ObjectPort
+from epaxos.errors import ProtocolError, Rejected
+from epaxos.replica import Replica
+from epaxos.sessions.bare import BareSession
+
+APPEND: Final = b"append"
+"""The signature of a call that is for a plain log."""
+_NOT_AN_APPEND: Final = "the replica runs a plain log: connect with epaxos.PlainLog"
+
+
+class PlainLogPort(ObjectPort):
+    """The port of a plain log. An entry touches only its key, so a user's prefixes can apply."""
+
+    def __init__(self) -> None:
+        super().__init__(is_any)
+
+    def why_forbidden(self, args: list[bytes], user: UserConfig) -> str:
+        """As `ObjectPort.why_forbidden`. Raises Rejected for a malformed call."""
+        match args:
+            case _ if not user.prefixes:
+                return ""
+            case [b"EPAXOS", b"CALL", _, _, _, b"INVOKE", call, signature, _]:
+                key, _ = _appended(call, signature)
+            case [command, *_] if command == LOG:
+                key = key_in(args)
+            case _:
+                return ""
+        is_allowed = key is not None and key.startswith(user.prefixes)
+        return "" if is_allowed else f"user {user.name} must name a key that begins with one of its prefixes"
+
+    @asynccontextmanager
+    async def serving(self, replica: Replica) -> AsyncIterator[None]:
+        """Take calls for the block of `open_replica`."""
+        self.handler = _Appender(replica)
+        try:
+            yield
+        finally:
+            await self.drain()
+
+
+class _Appender(NamedTuple):
+    """The `Handler` of a plain log."""
+
+    replica: Replica
+
+    async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
+        raise Rejected("malformed", _NOT_AN_APPEND)
+
+    async def write(self, call: bytes, signature: bytes, session: BareSession, number: int) -> bytes:
+        key, payload = _appended(call, signature)
+        return await session.propose(payload, writes=() if key is None else (key,), number=number)
+
+
+def _appended(call: bytes, signature: bytes) -> tuple[bytes | None, bytes]:
+    """Return the key and the payload of a call. Raises Rejected."""
+    with suppress(ProtocolError):
+        match signature == APPEND and cbor.loads(call):
+            case [bytes() | None as key, bytes() as payload]:
+                return key, payload
+    raise Rejected("malformed", _NOT_AN_APPEND)

@@ -1,0 +1,290 @@
+"""The log over `connect` in virtual time: `append`, `log` and `caught_up`, through faults and for users."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import epaxos
+from epaxos import LogTruncated, PlainLog, Rejected, ResponseError, cbor
+from epaxos.client.link import encode
+from epaxos.config.security import Secret, UserConfig
+from epaxos.embedding import admin_port, consumer_port
+from epaxos.embedding.log_pages import RemotePage
+from epaxos.engine.apply.log_position import Position
+from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from tests.conftest import MakeConfig
+from tests.support.client_ports import Ports
+from tests.support.cluster import set_world, until
+
+pytestmark = pytest.mark.trio
+
+USERS = tuple(
+    UserConfig(name=name, role=role, password=Secret(b"word"), prefixes=prefixes)
+    for name, role, prefixes in (("audit", "read", ()), ("shop", "write", (b"cart:",)), ("web", "write", ()))
+)
+
+
+class Sites:
+    """Three replicas of a plain log that take workers."""
+
+    def __init__(self, cluster: VirtualCluster[PlainLog], ports: Ports) -> None:
+        self.cluster = cluster
+        self.ports = ports
+
+    async def start(self, *names: str) -> None:
+        for name in names:
+            self.cluster.launch(name, clients=True)
+        replicas = self.cluster.replicas
+        await until(lambda: all(name in replicas and replicas[name].status()["ready"] for name in names))
+
+    def worker(self, near: str = "CA", user: str = "web", **options: Any) -> Any:
+        return epaxos.connect(PlainLog, self.cluster.config, near, user=user, **options)
+
+
+@asynccontextmanager
+async def running(config: epaxos.Config, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sites]:
+    ports = Ports(monkeypatch)
+    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", admin_port.serve_admin)
+    monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
+    monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", ports.connect)
+    async with open_cluster(replace(config, users=USERS), PlainLog) as cluster:
+        set_world(cluster)
+        sites = Sites(cluster, ports)
+        with trio.fail_after(3_000):
+            await sites.start(*config.names)
+            yield sites
+
+
+@pytest.fixture
+async def sites(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Sites]:
+    async with running(make_config(3), monkeypatch) as sites:
+        yield sites
+
+
+def fields(entry: epaxos.LogEntry) -> tuple[object, ...]:
+    return *entry, entry.id, entry.position, entry.checkpoint, entry.refused, entry.result, entry.machine_version
+
+
+async def payloads(entries: epaxos.LogReader, count: int) -> list[bytes]:
+    return [(await anext(entries)).payload for _ in range(count)]
+
+
+@pytest.mark.parametrize("key", [None, b"a", b""])
+@pytest.mark.parametrize("page_bytes", [1, 300, consumer_port.PAGE_BYTES])
+async def test_worker_gets_the_entries_and_positions_of_its_replica(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch, key: bytes | None, page_bytes: int
+) -> None:
+    monkeypatch.setattr(consumer_port, "PAGE_BYTES", page_bytes)
+    replica = sites.cluster.replicas["CA"]
+    async with sites.worker() as log:
+        for number in range(12):
+            await log.append(b"%d" % number, key=[b"a", b"b", None][number % 3])
+            if number == 5:
+                await replica.snapshot(fresh=True)
+        here = [fields(entry) async for entry in replica.log(key=key, follow=False)]
+        entries = log.log(key=key, follow=False)
+        there = [entry async for entry in entries]
+        assert [*map(fields, there)] == here and len(here) == (12 if key is None else 4)
+        assert [fields(each) async for each in log.log(there[1].position, key=key, follow=False)] == here[2:]
+        for after in entries.position, await log.position(key=key):
+            assert [entry async for entry in replica.log(after, key=key, follow=False)] == []
+        with pytest.raises(ValueError, match="not a position"):
+            log.log("17")
+
+
+async def test_polls_that_time_out_lose_no_entry_and_no_error(autojump_clock: MockClock, sites: Sites) -> None:
+    async def polled(entries: epaxos.LogReader) -> epaxos.LogEntry:
+        while (entry := await entries.poll(0)) is None:  # noqa: ASYNC110  # that is the test
+            await trio.sleep(0.05)
+        return entry
+
+    async with sites.worker() as log:
+        entries = log.log()
+        assert await entries.poll(5) is None
+        await log.append(b"one")
+        assert (await polled(entries)).payload == b"one"
+        position = Position.parse(entries.position)
+        with pytest.raises(LogTruncated) as raised:
+            await polled(log.log(position._replace(cluster=1).text))
+        assert (raised.value.first, raised.value.only_repeats) == ("", False)
+
+
+async def test_consumer_finds_the_replica_of_its_position_and_stays_there(
+    autojump_clock: MockClock, sites: Sites
+) -> None:
+    async with sites.worker("VA") as log:
+        await log.append(b"one")
+        saved = (await anext(log.log())).position
+    async with sites.worker("CA") as log:
+        entries = log.log(saved)
+        for payload in b"two", b"three":
+            await log.append(payload)
+            assert await payloads(entries, 1) == [payload]
+            await trio.sleep(admin_port.REQUEST_S + 2)  # the replica closes the idle line
+
+
+@pytest.mark.parametrize("fault", ["stop", "cut"])
+async def test_consumer_moves_on_from_a_failed_replica(autojump_clock: MockClock, sites: Sites, fault: str) -> None:
+    async with sites.worker() as log:
+        await log.append(b"one", key=b"k")
+        of_key, of_all = log.log(key=b"k"), log.log()
+        assert await payloads(of_key, 1) == await payloads(of_all, 1) == [b"one"]
+        if fault == "stop":
+            await sites.cluster.stop("CA", cancel=True)
+        else:
+            for other in "VA", "IR":
+                sites.cluster.network.cut("CA", other)
+        await log.append(b"two", key=b"k")
+        assert await payloads(of_key, 1) == [b"two"]
+        with pytest.raises(LogTruncated) as raised:
+            await anext(of_all)
+        assert raised.value.only_repeats
+        assert await payloads(log.log(raised.value.first), 2) == [b"one", b"two"]
+
+
+async def test_outage_raises_rejected_and_the_iterator_goes_on(autojump_clock: MockClock, sites: Sites) -> None:
+    async with sites.worker(timeout_s=10) as log:
+        entries = log.log(key=b"k")
+        await sites.cluster.stop("VA", "IR")
+        with pytest.raises(Rejected, match="no replica has given its log for 10 s"):
+            await anext(entries)
+        await sites.start("VA", "IR")
+        await log.append(b"one", key=b"k")
+        assert await payloads(entries, 1) == [b"one"]
+    assert [entry async for entry in entries] == []
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_appends_and_a_consumer_of_a_key_count_once_through_crashes(
+    autojump_clock: MockClock, sites: Sites, seed: int
+) -> None:
+    async def crash() -> None:
+        while True:
+            await trio.sleep(rng.uniform(0, 2))
+            await sites.cluster.stop(name := rng.choice(sites.cluster.config.names), cancel=True)
+            await trio.sleep(rng.uniform(0, 2))
+            await sites.start(name)
+
+    async def write() -> None:
+        for payload in sent:
+            await log.append(payload, key=b"k")
+
+    rng, sent = Random(seed), [b"%d" % number for number in range(150)]
+    async with sites.worker(timeout_s=300) as log, trio.open_nursery() as nursery:
+        nursery.start_soon(crash)
+        nursery.start_soon(write)
+        assert await payloads(log.log(key=b"k"), len(sent)) == sent
+        nursery.cancel_scope.cancel()
+
+
+async def test_users_and_their_prefixes_apply(autojump_clock: MockClock, sites: Sites) -> None:
+    async with sites.worker(user="shop") as shop, sites.worker(user="audit") as audit, sites.worker() as web:
+        await web.append(b"secret", key=b"salary")
+        await shop.append(b"tea", key=b"cart:1")
+        assert await payloads(shop.log(key=b"cart:1"), 1) == [b"tea"]
+        assert await payloads(audit.log(), 2) == [b"secret", b"tea"]
+        await audit.snapshot()
+        forbidden = [lambda: audit.append(b"x"), lambda: audit.snapshot(fresh=True), shop.snapshot]
+        for key in None, b"", b"salary":
+            forbidden += [
+                lambda key=key: shop.append(b"x", key=key),
+                lambda key=key: shop.position(key=key),
+                lambda key=key: anext(shop.log(key=key)),
+                lambda key=key: epaxos.caught_up(shop, str, key=key),
+            ]
+        for call in forbidden:
+            with pytest.raises(ResponseError, match="NOPERM"):
+                await call()
+        theirs = await web._way.run(lambda worker: worker._ask_to_open())
+        call = "EPAXOS", "CALL", theirs, 1, 0, "INVOKE", cbor.dumps([b"cart:1", b"x"]), "append", "write"
+        with pytest.raises(Rejected, match="no such session"):
+            await shop._way.run(lambda worker: worker._route.ask(call))
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["LOG", "LOG READ", "LOG CHUNK", "LOG READ 1 17 1 0", "LOG BEHIND a b", "LOG POSITION a b", "INVOKE WAIT 1"],
+)
+async def test_malformed_request_gets_an_error(autojump_clock: MockClock, sites: Sites, words: str) -> None:
+    async with sites.worker() as log:
+        with pytest.raises(ResponseError, match="ERR"):
+            await log._way.run(lambda worker: worker._route.ask(tuple(words.split())))
+        await log.append(b"one")
+
+
+async def test_consumer_that_reads_no_reply_gets_one_page_made(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stuck(data: bytes) -> None:
+        if len(data) > 1_000:
+            await trio.sleep_forever()
+
+    await sites.cluster.replicas["CA"].propose_many([(bytes(10_000), [b"k"])] * 300)
+    await trio.sleep(1)
+    sizes: list[int] = []
+    encoded = RemotePage.encode
+    monkeypatch.setattr(RemotePage, "encode", lambda page: sizes.append(len(page.entries)) or encoded(page))
+    mine, theirs = trio.testing.memory_stream_pair()
+    monkeypatch.setattr(theirs.send_stream, "send_all", stuck)
+    sites.ports.open[sites.cluster.config.replica("CA").client].calls.send_nowait(theirs)
+    await mine.send_all(encode(("AUTH", "web", "word")) + encode(("LOG", "READ", 1, "", 1, 0)) * 100)
+    await trio.sleep(5)
+    assert len(sizes) == 1 and sizes[0] * 10_000 < consumer_port.PAGE_BYTES + 10_000
+
+
+@pytest.mark.parametrize("key", [None, b"k"])
+@pytest.mark.parametrize("waiter", ["CA", "VA", "replica"])
+async def test_caught_up_returns_only_once_the_consumer_has_the_write(
+    autojump_clock: MockClock, sites: Sites, key: bytes | None, waiter: str
+) -> None:
+    async def consume() -> None:
+        nonlocal saved
+        async with sites.worker("VA") as log:
+            async for entry in log.log(key=key):
+                await trio.sleep(rng.uniform(0, 0.3))
+                handled.append(entry.payload)
+                saved = entry.position
+
+    async def write_on() -> None:
+        while True:
+            await sites.cluster.replicas["IR"].append(b"more", key=b"k")
+            await trio.sleep(0.1)
+
+    rng, saved, handled = Random(1), "", []
+    async with sites.worker(waiter.replace("replica", "IR")) as log, trio.open_nursery() as nursery:
+        handle = sites.cluster.replicas["VA"] if waiter == "replica" else log
+        await epaxos.caught_up(handle, lambda: saved, key=key)
+        await log.append(b"first", key=b"k")
+        with pytest.raises(TimeoutError, match="does not run"):
+            await epaxos.caught_up(handle, lambda: saved, key=key, timeout_s=5)
+        nursery.start_soon(consume)
+        for number in range(10):
+            if number == 5:  # from here on the lag may never be 0
+                nursery.start_soon(write_on)
+            await log.append(b"%d" % number, key=b"k")
+            await sites.cluster.replicas["VA"].barrier()  # it follows the entry in the log, and no consumer gets it
+            await epaxos.caught_up(handle, lambda: saved, key=key)
+            assert b"%d" % number in handled
+        nursery.cancel_scope.cancel()
+
+
+async def test_caught_up_does_not_trust_a_replica_that_is_cut_off(autojump_clock: MockClock, sites: Sites) -> None:
+    async with sites.worker() as log:
+        await log.append(b"one")
+        saved = (await anext(log.log())).position
+        await epaxos.caught_up(log, lambda: saved)
+        for other in "VA", "IR":
+            sites.cluster.network.cut("CA", other)
+        await sites.cluster.replicas["VA"].append(b"two", retry_s=30)
+        with pytest.raises(TimeoutError):
+            await epaxos.caught_up(log, lambda: saved)
