@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.backup import export
 from epaxos.engine.apply import applier, results
 from epaxos.engine.apply.applied_log import within
 from epaxos.machines.interface import PlainLog
@@ -105,15 +106,19 @@ async def test_results_of_missed_commands_overrun_no_disk(autojump_clock, monkey
     assert max(backlogs) < 2 * MIB
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-async def test_backup_with_large_results_restores_whichever_were_logged(make_config, monkeypatch, tmp_path, is_older):
+@pytest.mark.parametrize(("logger", "exporter"), [("this", "this"), ("older", "older"), ("this", "older")])
+async def test_backup_with_large_results_restores_whichever_release_has_made_it(
+    make_config, monkeypatch, tmp_path, logger, exporter
+):
     config = make_config(1)
     sizes = [3, 50 * KIB, 50 * KIB, 300 * KIB]
-    monkeypatch.setattr(results, "OLDER_LOGGED_BYTES", 120 * KIB)
+    summed_bytes = 120 * KIB if logger == "older" else 80 * KIB
+    monkeypatch.setattr(results, "SUMMED_BYTES", summed_bytes)
+    monkeypatch.setattr(export, "SUMMED_BYTES", summed_bytes if exporter == "this" else 1 << 40)
     with internal_limits(logged_reply_bytes=1):
         with monkeypatch.context() as older:
-            if is_older:
-                older.setattr(applier, "logged_replies", lambda replies, _: within(replies, 120 * KIB))
+            if logger == "older":
+                older.setattr(applier, "logged_replies", lambda replies, _: within(replies, summed_bytes))
             async with epaxos.open_replica(config, "CA", Padder, data=tmp_path / "old") as ca:
                 await ca.propose_many(asking(sizes), retry_s=60)
                 await ca.backup(tmp_path / "backup")
