@@ -208,6 +208,10 @@ async def test_a_command_has_words(cluster: Cluster) -> None:
         for word in ("MULTI", b"watch", "hello", "reset"):
             with pytest.raises(ValueError, match="all users of this client share one"):
                 await kv.execute(word)
+        with pytest.raises(ValueError, match="make another client, with `user=` and `password=`"):
+            await kv.execute("AUTH", "shop", "secret")
+        with pytest.raises(ValueError, match="give your keys a prefix"):
+            await kv.execute("select", 1)
         with pytest.raises(ValueError, match="at least a name"):
             await kv.execute()
         with pytest.raises(ValueError, match="follow keys with `watch`, or subscribe with a Redis client"):
