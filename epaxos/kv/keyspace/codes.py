@@ -47,6 +47,7 @@ class Op(enum.IntEnum):
     EVALSHA_RO = 0xC1
 
     WITHIN = 0xC8
+    PUT_BACK = 0xC9
 
 
 SCRIPT_OPS: Final = (Op.EVAL, Op.EVAL_RO, Op.EVALSHA, Op.EVALSHA_RO, Op.WITHIN)

@@ -21,6 +21,8 @@ class Notifications:
         """Returns the value of a key as this replica has it now, or None."""
         self.waiting: dict[bytes, dict[OnChange, None]] = {}
         """The listeners of each key, in the order in which they began. It stays the same object."""
+        self.popped: dict[bytes, int] = {}
+        """For each key of a blocking pop in the last batch: the expiry time that the key had then, if any."""
 
     def listen(self, keys: Iterable[bytes], on_change: OnChange) -> None:
         """Call `on_change` at every change of one of the keys from now on."""

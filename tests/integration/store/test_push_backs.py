@@ -7,7 +7,7 @@ import trio
 
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.intake import CLIENTS_WAIT_PERCENT
-from epaxos.engine.submission import Backlog
+from epaxos.engine.submission import Backlog, too_new
 from epaxos.membership.changes import Job
 from epaxos.membership.plan import Plan
 from epaxos.net.endpoint import DRAIN_S
@@ -201,3 +201,43 @@ async def test_a_push_back_that_no_batch_can_hold_is_logged_and_given_up(autojum
     await trio.sleep(1)
     assert "elements_lost" in world.said.getvalue()
     assert not world.gateways["IR"].blocked_clients.holds_elements
+
+
+@pytest.mark.parametrize(("push", "pop"), [("rpush jobs a", "blpop jobs 0"), ("zadd jobs 1 a", "bzmpop 0 1 jobs min")])
+async def test_a_push_back_restores_the_expiry_time_of_its_key(autojump_clock, world, push, pop):
+    client = world.call("CA")
+    for line in push, "pexpireat jobs 99999999999999":
+        await ask(client, line)
+    await trio.sleep(1)
+    await (worker := world.call("IR")).send_all(words(pop))
+    await trio.sleep(0.005)
+    await worker.aclose()
+    await trio.sleep(2)
+    assert sum(world.cluster.replicas["IR"].status()["commands"].values()) == 2, "the job was popped and pushed back"
+    assert await ask(client, "pexpiretime jobs") == b":99999999999999\r\n"
+
+
+@pytest.mark.parametrize(("is_replaced", "is_too_new"), [(True, False), (False, True)])
+async def test_a_push_back_sets_no_expiry_time_on_a_newer_list_or_at_version_12(is_replaced, is_too_new):
+    async with trio.open_nursery() as nursery:
+        site = Site(nursery)
+        replica = site.replica
+        await site.client("rpush jobs old", "pexpireat jobs 99999999999999")
+        replica.holding = True
+        await (await site.client("blpop jobs 0")).aclose()
+        await settled()
+        replica.answer(len(replica.submitted) - 1)
+        await settled()
+        assert site.attempts[-1] == "PUT_BACK jobs"
+        push_back = len(replica.submitted) - 1
+        replica.holding = False
+        if is_replaced:
+            await site.ask("rpush jobs new")
+        if is_too_new:
+            replica.submitted[push_back].waiter.fail(0, 1, too_new(13))
+        else:
+            replica.answer(push_back)
+        await settled()
+        assert await site.ask("lindex jobs 0") == b"$3\r\nold\r\n"
+        assert await site.ask("pexpiretime jobs") == b":-1\r\n"
+        nursery.cancel_scope.cancel()

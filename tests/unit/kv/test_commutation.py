@@ -7,6 +7,7 @@ import pytest
 from epaxos.command import LAST_VERSION, READ, Batch, Entry, whole
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.operations import pack_args
+from epaxos.kv.commands.put_back import with_expiry
 from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.commands.within import confined
 from epaxos.kv.keyspace.channels import CHANNEL
@@ -60,6 +61,7 @@ def of_the_server(rng, key, other, queued):
         (Entry(Op.SUBSCRIBE, READ, CHANNEL + key, pack_args((b"token",))),),
         confined(command("keys *")[0], (key[:1],)),
         (Entry(Op.SWEEP, 0, key, b""),),
+        with_expiry(plan([b"lpush", key, b"job"], LIMITS), T + rng.randrange(2_000)),
         *[plan([b"pexpire", key, b"%d" % rng.randrange(1, 40)], LIMITS)] * 4,
     ]
 
