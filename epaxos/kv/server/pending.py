@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar, Protocol as Interface
 
+from epaxos.engine.batching.slices import SizeChecked
 from epaxos.engine.submission import Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
@@ -30,7 +31,7 @@ class Canceller(Interface):
         """See `submission.Cancel`."""
 
 
-class Pending:
+class Pending(SizeChecked):
     """The `Waiter` of a packed buffer: it gathers the replies to consecutive commands of a connection."""
 
     __slots__ = ("_connection", "_dialect", "_parts", "_taken", "commands", "pushed", "unanswered")

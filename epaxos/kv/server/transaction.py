@@ -32,7 +32,7 @@ _ENTRY_BYTES: Final = 200
 
 NOT_RUN: Final = Refused(replies.NIL_ARRAY)
 """The reply to EXEC after a failed WATCH, in RESP2."""
-_QUEUED: Final = Refused(replies.status(b"QUEUED"))
+QUEUED: Final = Refused(replies.status(b"QUEUED"))
 _OK: Final = Refused(replies.OK)
 _NESTED: Final = Refused(replies.error(b"ERR MULTI calls can not be nested"))
 _WATCH_INSIDE: Final = Refused(replies.error(b"ERR WATCH inside MULTI is not allowed"))
@@ -60,6 +60,7 @@ class Transactions:
     def __init__(self, secret: bytes, limits: ParseLimits, answer: Callable[[Local], bytes]) -> None:
         self._secret = secret
         self._limits = limits
+        self._exec_limits = limits._replace(packed_bytes=max(limits.packed_bytes, limits.transaction_bytes))
         self._answer = answer
         self._queue: list[Command | Local | Refused] | None = None
         self._lost = False
@@ -139,7 +140,12 @@ class Transactions:
         following.popleft()
         following.popleft()
         self._queue, self._lost = [*unpack_commands(packed.packed)], False
-        return _OK.reply + _QUEUED.reply * packed.commands, 1 + packed.commands, self._exec(last)
+        return _OK.reply + QUEUED.reply * packed.commands, 1 + packed.commands, self._exec(last)
+
+    def answer_last(self, reply: bytes) -> None:
+        """Give the command that was queued last a reply that has arrived since."""
+        if self._queue:
+            self._queue[-1] = Refused(reply)
 
     def forget(self) -> list[Unheard]:
         """Drop the transaction and the watched keys. Return the step that removes the marks of the keys."""
@@ -203,7 +209,7 @@ class Transactions:
             (place._replace(payload=pack_args([each])),) if isinstance(each, bytes) else each for each in answered
         ]
         command = exec_command(Op.EXEC, Op.WATCH, self._watcher if watched else _NO_WATCHER, watched, commands)
-        if refused := too_large(command, self._limits):
+        if refused := too_large(command, self._exec_limits):
             return [*self.forget(), refused]
         # An EXEC that runs removes the marks. At the memory limit none runs, and each attempt would add marks for ever.
         unwatch = [each._replace(if_failed=True) for each in self.forget()]
@@ -252,13 +258,13 @@ class Transactions:
         assert self._queue is not None
         self._bytes += len(item.reply) if isinstance(item, Refused) else _size(item)
         self._entries += 1 if isinstance(item, (Local, Refused)) else len(item)
-        if self._bytes > self._limits.packed_bytes or self._entries > MAX_QUEUED:
+        if self._bytes > self._exec_limits.packed_bytes or self._entries > MAX_QUEUED:
             self._lost = True
             self._queue.clear()
-            detail = f"a transaction of more than {self._limits.packed_bytes} bytes or {MAX_QUEUED} keys"
+            detail = f"a transaction of more than {self._exec_limits.packed_bytes} bytes or {MAX_QUEUED} keys"
             return Refused(replies.failure(Rejected("too_large", detail)))
         self._queue.append(item)
-        return _QUEUED
+        return QUEUED
 
     def _answered(self, queue: Sequence[Command | Local | Refused]) -> list[Command | bytes] | None:
         """Return the queue with the replies of items that need no state in their place, or None if these replies

@@ -295,12 +295,12 @@ async def test_what_a_transaction_and_a_watch_hold_is_bounded() -> None:
     async with connected(replica, limits) as client:
         await expect(client, "multi", replies=OK)
         answers = []
-        for _ in range(6):
+        for _ in range(37):
             await client.send_all(request(b"SET", b"k", bytes(900)))
             await settled()
             answers.append(bytes(await client.receive_some()))
-        assert answers[:4] == [QUEUED] * 4
-        assert answers[4].startswith(b"-REJECTED too_large: a transaction of more than")
+        assert answers[:35] == [QUEUED] * 35
+        assert answers[35].startswith(b"-REJECTED too_large: a transaction of more than")
         await expect(client, "exec", replies=b"-EXECABORT Transaction discarded because of previous errors.\r\n")
     async with connected(replica) as client:
         keys = " ".join(f"k{i}" for i in range(MAX_WATCHED))

@@ -1,0 +1,85 @@
+"""PUBSUB counts the subscribers of all sites, or fails."""
+
+import pytest
+import trio
+
+from epaxos.errors import ProtocolError
+from epaxos.peers.polls import PollFrame
+from tests.support.redis_link import SITES, linked_store
+
+pytestmark = pytest.mark.trio
+
+
+async def subscribe_everywhere(link):
+    subscribers = [await link(site) for site in SITES]
+    for site, each in zip(SITES, subscribers, strict=True):
+        for verb, name in ("SUBSCRIBE", "all"), ("SUBSCRIBE", site), ("PSUBSCRIBE", "a*"), ("SSUBSCRIBE", "shard"):
+            await each(verb, name)
+    return subscribers
+
+
+async def test_pubsub_adds_the_subscribers_of_all_replicas(autojump_clock):
+    async with linked_store() as (_, link):
+        *_, farthest = await subscribe_everywhere(link)
+        kv = await link("CA")
+        assert await kv("PUBSUB", "NUMSUB", "all", "IR", "none", "all") == [b"all", 3, b"IR", 1, b"none", 0, b"all", 3]
+        assert sorted(await kv("PUBSUB", "CHANNELS")) == [b"CA", b"IR", b"VA", b"all"]
+        assert sorted(await kv("PUBSUB", "CHANNELS", "?A")) == [b"CA", b"VA"]
+        assert await kv("PUBSUB", "SHARDNUMSUB", "shard", "all") == [b"shard", 3, b"all", 0]
+        assert await kv.pipeline(("PUBSUB", "SHARDCHANNELS"), ("PUBSUB", "NUMPAT"), ("PING",)) == [
+            [b"shard"],
+            1,
+            b"PONG",
+        ]
+        assert await kv("PUBLISH", "IR", "counted only here") == 0
+        await farthest.stream.aclose()
+        await trio.sleep(0.1)
+        assert await kv("PUBSUB", "NUMSUB", "all") == [b"all", 2]
+
+
+async def test_pubsub_in_a_transaction_counts_all_replicas(autojump_clock):
+    async with linked_store() as (_, link):
+        await subscribe_everywhere(link)
+        kv = await link("CA")
+        found = await kv.transaction(("PUBSUB", "NUMSUB", "all"), ("INCR", "n"), ("PUBSUB", "NUMSUB", "VA"))
+        assert found == [[b"all", 3], 1, [b"VA", 1]]
+
+
+async def test_pubsub_fails_while_a_linked_peer_is_silent(autojump_clock):
+    async with linked_store() as (cluster, link):
+        await subscribe_everywhere(link)
+        kv = await link("CA")
+        leaving = await link("CA")
+        for other in "CA", "VA":
+            for wire in cluster.network.wires("IR", other):
+                wire.stall()
+        await leaving.stream.send_all(b"PUBSUB NUMPAT\r\n")
+        await leaving.stream.aclose()
+        assert "no answer from IR" in str(await kv("PUBSUB", "NUMSUB", "all"))
+        await trio.sleep(20)
+        assert await kv("PUBSUB", "NUMSUB", "all") == [b"all", 2]
+        assert str(await (await link("IR"))("PUBSUB", "NUMSUB", "all")).startswith("NOQUORUM")
+
+
+@pytest.mark.parametrize(
+    ("bound", "value", "why"),
+    [("QUEUE_BYTES", 10, "BUSY"), ("POLLS_MAX", 0, "BUSY"), ("QUEUE_BYTES", 900, "its answer")],
+)
+async def test_pubsub_is_refused_beyond_its_bounds(autojump_clock, monkeypatch, bound, value, why):
+    async with linked_store() as (_, link):
+        await (await link("VA"))("SUBSCRIBE", "x" * 1_000)
+        monkeypatch.setattr(f"epaxos.peers.polls.{bound}", value)
+        assert why in str(await (await link("CA"))("PUBSUB", "CHANNELS"))
+
+
+async def test_pubsub_asks_no_peer_of_an_earlier_release(autojump_clock):
+    async with linked_store() as (cluster, link):
+        await subscribe_everywhere(link)
+        cluster.replicas["CA"].dispatcher.driver.membership.roster.others()[0].newest = 12
+        assert await (await link("CA"))("PUBSUB", "NUMSUB", "all") == [b"all", 2]
+
+
+@pytest.mark.parametrize("data", [b"", b"\x83\x01\x02", b"\x83\x01\x02\x03", b"\xff"])
+async def test_a_malformed_poll_is_an_error_of_the_link(data):
+    with pytest.raises(ProtocolError):
+        PollFrame.decode(data)
