@@ -1,15 +1,17 @@
 """Gives whole replicas other `InternalLimits`, which no configuration can set."""
 
+from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from epaxos.config.limits import LimitsConfig
+from epaxos.engine.submission import Limits
 
 
-def internal_limits(**values):
+def internal_limits(**values: int) -> AbstractContextManager[object]:
     """Return a context in which each replica that starts has these values."""
     real = LimitsConfig.engine
 
-    def engine(config):
+    def engine(config: LimitsConfig) -> Limits:
         limits = real(config)
         return limits._replace(internal=limits.internal._replace(**values))
 

@@ -47,6 +47,8 @@ class Host:
     """The virtual time before which its replica makes no turn."""
     drive: VirtualDisk = field(default_factory=lambda: VirtualDisk(sync_us=5_000))
     """The speed and the free space of its disk."""
+    capacity_bytes: int | None = None
+    """The size of its disk, if its own records are to count against it."""
     rotten: set[bytes] = field(default_factory=set)
     """The keys of the records that fail their checksum, until they are written again."""
     on_write: Callable[[WriteBatch], object] | None = None
