@@ -14,6 +14,7 @@ from epaxos.embedding.object_port import ObjectPort
 from epaxos.errors import ProtocolError, Rejected
 from epaxos.replica import Replica
 from epaxos.sessions.bare import BareSession
+from epaxos.sessions.session import Opener
 
 APPEND: Final = b"append"
 """The signature of a call that is for a plain log."""
@@ -54,6 +55,10 @@ class _Appender(NamedTuple):
     """The `Handler` of a plain log."""
 
     replica: Replica
+
+    @property
+    def opener(self) -> Opener:
+        return self.replica.dispatcher
 
     async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
         raise Rejected("malformed", _NOT_AN_APPEND)

@@ -30,6 +30,7 @@ from epaxos.errors import ConfigError
 from epaxos.ids import initial_member_id
 from epaxos.machines.durable import MachineDatabase
 from epaxos.machines.hosted import HostedMachine
+from epaxos.machines.in_force import RELEASES_SINCE, ReleasedMachine
 from epaxos.machines.interface import (
     BatchMachine,
     DescribedMachine,
@@ -37,6 +38,7 @@ from epaxos.machines.interface import (
     PlainLog,
     StateMachine,
 )
+from epaxos.machines.release import differences
 from epaxos.membership.changes import Changes
 from epaxos.membership.role import Joining, Membership
 from epaxos.membership.settings import SharedSettings
@@ -283,8 +285,10 @@ class Parts(abc.ABC):
         self.links.pinged = lambda peer: self._inbox.put(self.membership.health_of(peer))
         self.changes = Changes(self.membership, self._inbox.put)
         if isinstance(self.machine, DescribedMachine):
-            self.changes.misfit = self.machine.misfit
             self.machine.differing = self.capabilities.differing
+        if isinstance(self.machine, ReleasedMachine):
+            me = rollback_check.roster.me
+            me.report = me.report._replace(release=self.machine.in_force.own.pack())
 
     def _on_report(self) -> None:
         self.membership.look()
@@ -324,6 +328,13 @@ class Parts(abc.ABC):
 
     def finish_upgrade(self, without: Collection[str]) -> str:
         """Begin to raise the cluster version. Return "", or a text that says what is in the way."""
+        roster = self.membership.roster
+        for peer in roster.others() if self.cluster_version < RELEASES_SINCE else ():
+            if peer.name not in without and (parts := differences(roster.me.report.release, peer.report.release)):
+                remedy = "Give all voters the same code, and read what differs between sites from the environment"
+                return (
+                    f"{peer.name} differs from {self.name} in {parts}, and only one release can be in force. {remedy}"
+                )
         return self.rollback_check.version.finish_upgrade(without)
 
     def is_time_disputed(self) -> bool:

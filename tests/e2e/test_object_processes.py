@@ -155,14 +155,14 @@ def test_a_rolling_change_of_a_price_rewrites_no_answer(processes, trouble):
 
 
 @pytest.mark.slow
-def test_the_same_change_without_a_version_makes_health_name_the_method(processes):
+def test_the_same_change_without_a_version_makes_health_name_the_module(processes):
     for site, price in zip(SITES, (20, 20, 25), strict=True):
         processes.deploy(site, price, 1)
 
     def is_named():
         command = [sys.executable, "-m", "epaxos", "health"]
         done = subprocess.run(command, cwd=processes.folder, capture_output=True, text=True, timeout=PATIENCE_S)
-        return done.returncode and "Shop.buy is paused: IR has version 1" in " ".join(done.stdout.split())
+        return done.returncode and "runs another release, which differs in the module" in " ".join(done.stdout.split())
 
     processes.until(is_named)
 

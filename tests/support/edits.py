@@ -29,9 +29,8 @@ import trio
 import trio.testing
 
 import epaxos
+from epaxos.machines.release import release_of
 from epaxos.objects import proxy
-from epaxos.objects.schema import schema_of
-from epaxos.sqlite.revisions import revision_of
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.order import draw_order_from
 from tests.support.cluster import History, place, set_world
@@ -218,10 +217,9 @@ class Sites:
 
     def _named_by(self, refusal):
         """Return the release that has made the call in a refusal."""
-        source = re.search(r"source (\w{8})", refusal)[1]
+        named = re.search(r"by the release (\w{8})", refusal)[1]
         for release, cls in self._classes.items():
-            own = schema_of(cls).revisions["pay"] if self.kind == "object" else revision_of(cls).source
-            if source in own:
+            if release_of([cls]).hash.startswith(named):
                 return release
         raise AssertionError(refusal)
 

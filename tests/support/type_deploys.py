@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.objects import caller
+from epaxos.shell.calls import retries
 from tests.order import draw_order_from
 from tests.support import deploys
 from tests.support.cluster import until
@@ -92,7 +92,7 @@ def release(source):
 class Sites(deploys.Sites):
     """Replicas that edit orders all the time, by names and numbers that only some releases know."""
 
-    async def _order(self, shop, method, value):
+    async def _order(self, shop, method):
         pass
 
     async def _visit(self, shop):
@@ -102,11 +102,11 @@ class Sites(deploys.Sites):
             kind = rng.choice(["MAIL", "MAIL", "POST", 1, 1, 2, 3, 4, "SMS", "LETTER"])
             changes = rng.choice([{}, {"size": number}, {"rank": number}, {"note": "gift"}, {"unit": "lb"}])
             if self.is_open:
-                self.unknown[number] = None
+                self.unknown.add(number)
                 with suppress(epaxos.Unknown):
                     with suppress(epaxos.Rejected, TypeError, ValueError, KeyError):
                         self.told[number] = await shop.edit(rng.randrange(4), number, kind, changes)
-                    del self.unknown[number]
+                    self.unknown.remove(number)
 
     async def serves(self, names):
         before = len(self.told)
@@ -129,7 +129,7 @@ class Sites(deploys.Sites):
 
 @asynccontextmanager
 async def open_shop(source, seed=0):
-    with patch.object(deploys, "Sites", Sites), patch.object(caller, "PAUSE_S", 0.25):
+    with patch.object(deploys, "Sites", Sites), patch.object(retries, "PAUSE_S", 0.25):
         async with deploys.open_shop(cls=release(source), seed=seed) as sites:
             yield sites
 

@@ -1,1 +1,1 @@
-"""How the state of a replicated object passes from one release of its class to the next. Begin with `revisions.py`."""
+"""What only a replicated object needs for deploys. `machines/in_force.py` has the rule."""

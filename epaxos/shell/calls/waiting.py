@@ -107,7 +107,7 @@ async def await_change(running: Running, seen: bytes) -> bytes:
             mark = b" ".join(now)
             if now[0] != cursor:
                 break
-            if now[1] != timed_reads:
+            if now[1] != timed_reads or driver.readiness.other_release is not None:  # then a peer has the state
                 scope.deadline = began_s + POLL_S
             # Wake at the next change, and do not wait for the disk: a stale read sees a command before its applied
             # record is durable.

@@ -17,7 +17,7 @@ import trio
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.position import pack_switch
 from epaxos.engine.submission import NO_CLIENT, Submit
-from epaxos.machines.interface import SNAPSHOT_VERSIONS, DescribedMachine, StandIn, VersionedMachine
+from epaxos.machines.interface import SNAPSHOT_VERSIONS, StandIn, VersionedMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.machines.rerun import VARIABLE
 from epaxos.observe.log import Log
@@ -129,8 +129,6 @@ class Rollout:
         is_blank = self._own > 1 and self._applied.is_blank and not knows_old_code
         me.report = me.report._replace(machine_version=self._own, is_blank=is_blank)
         me.report = me.report._replace(expected=self._expected() if self._is_due and engine.lane is not None else ())
-        if isinstance(self._machine, DescribedMachine):
-            me.report = me.report._replace(revision=self._machine.reported_revision())
         # A read replica without the machine can follow the log under any version, so it must not hold up a switch.
         if isinstance(self._machine, StandIn) and me.report.is_read_replica:
             me.report = me.report._replace(machine_version=SNAPSHOT_VERSIONS, is_blank=True)

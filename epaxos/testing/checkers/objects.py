@@ -27,7 +27,7 @@ _WIDTHS: Final = {form.name: form.width for form in BUILT_IN_FORMS.values()}
 
 
 class SortingMachine(ObjectMachine):
-    """Sorts the dicts and sets in its replies, so that equal results are equal bytes. It runs calls of any revision."""
+    """Sorts the dicts and sets in its replies, so that equal results are equal bytes. It runs calls of any release."""
 
     def __init__(self, make: Callable[[], Any]) -> None:
         super().__init__(make)

@@ -23,6 +23,7 @@ from epaxos.engine.submission import (
     Clock,
     Damaged,
     DemandFresh,
+    FetchFrom,
     Flush,
     GiveUpLeases,
     KeepResult,
@@ -164,6 +165,7 @@ class EventTrace:
                 | WhyCutOff()
                 | AskCheckpoint()
                 | WithdrawCheckpoint()
+                | FetchFrom()
                 | UnthrottleSnapshot()
                 | BeginStaleBackup()
                 | BeginMemoryBackup()

@@ -14,10 +14,10 @@ from epaxos.engine.snapshot import write_pace
 from epaxos.engine.snapshot.store import Snapshots
 from epaxos.errors import Rejected
 from epaxos.messages import MAX_PART_BYTES
-from epaxos.objects import caller
-from epaxos.objects.releases import stages
-from epaxos.objects.releases.revisions import Revisions
+from epaxos.shell.calls import retries
+from epaxos.shell.deploys import stages
 from epaxos.shell.deploys.facts import FETCH_S, RECONNECT_S, facts_of
+from epaxos.shell.deploys.switch import Due
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import SYNC_US, until
 from tests.support.deploys import FAR_US, DearShop, Shop, loading_for, open_shop
@@ -55,15 +55,19 @@ def has_state(sites, name):
     return False
 
 
+def status_of(sites, name):
+    with suppress(Rejected, KeyError):  # it is loading a snapshot
+        return sites.replica(name).status()
+    return {"ready": False, "not_ready_reason": ""}
+
+
 def is_ready(sites, name):
-    return has_state(sites, name) and sites.replica(name).status()["ready"]
+    return status_of(sites, name)["ready"]
 
 
 def is_ready_but_for_its_disk(sites, name):
     """A replica whose disk is much slower than those of its peers is not ready for as long as that lasts."""
-    if not has_state(sites, name):
-        return False
-    status = sites.replica(name).status()
+    status = status_of(sites, name)
     return status["ready"] or status["not_ready_reason"].startswith("its disk takes")
 
 
@@ -85,7 +89,7 @@ async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
 
 
 def has_failed_idle(replica):
-    return replica.machine.is_saved and replica.status()["checkpoints"]["snapshot_failure"]
+    return not replica.machine.has_unsaved_calls and replica.status()["checkpoints"]["snapshot_failure"]
 
 
 async def act(sites, action, is_repeated):
@@ -132,7 +136,7 @@ async def play(protocol, seed, *, work, at, action, is_repeated):
         await sites.replica("CA").snapshot(fresh=True)
         await until(lambda: all(sites.replica(name).status()["checkpoints"]["kept"] for name in sites.names))
         await sites.at["VA"].buy(-1)  # a new release finds an old call after the snapshot
-        sites.told["buy", -1] = Shop.price
+        sites.told["buy", -1] = 20
         with slow(sites, work, sites.names if at == "all" else ["CA"]):
             began_s = trio.current_time()
             release = await act(sites, action, is_repeated)
@@ -151,7 +155,7 @@ async def play(protocol, seed, *, work, at, action, is_repeated):
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_clock, chance, protocol, monkeypatch):
-    monkeypatch.setattr(caller, "PAUSE_S", 0.25)
+    monkeypatch.setattr(retries, "PAUSE_S", 0.25)
     pairs = Pairs(
         work=SLOW_S,
         at=("CA", "all"),
@@ -180,7 +184,7 @@ async def test_slow_work_makes_no_release_refuse_and_loses_no_call(autojump_cloc
 
 async def test_two_peers_that_help_a_stop_do_not_chase_its_snapshots(autojump_clock, monkeypatch):
     """With this seed, both ask for a checkpoint at the same moment."""
-    monkeypatch.setattr(caller, "PAUSE_S", 0.25)
+    monkeypatch.setattr(retries, "PAUSE_S", 0.25)
     await play("raft", 75, work="fetch", at="all", action="one stops", is_repeated=True)
 
 
@@ -189,14 +193,14 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
     async with open_shop() as sites:
         before = facts_of(sites.replica("CA").dispatcher.driver)._replace(now_s=0, checkpoint=7, newest=7, held=7)
     for own_s, slowness in product((1, 2 * stages.STALL_S, 600), (0.5, 1, 2, 1000)):
-        deploy = stages.Deploy(lambda version: {})
+        deploy = stages.Deploy()
         deploy.stop(before)
-        deploy.step(before, Revisions(), False)
+        deploy.step(before._replace(is_saved=False), Due())
         deploy.answered(True)
         for now_s in count(1):
             is_writing, is_held = now_s < own_s, now_s >= max(own_s, slowness * own_s)
             facts = before._replace(now_s=now_s, durable=before.durable + min(now_s, own_s), is_writing=is_writing)
-            deploy.step(facts._replace(checkpoint=8, newest=8 - is_writing, held=7 + is_held), Revisions(), True)
+            deploy.step(facts._replace(checkpoint=8, newest=8 - is_writing, held=7 + is_held, is_saved=True), Due())
             if deploy.stage is stages.Stage.STOPPED:
                 break
         assert is_held == (slowness <= 2) and now_s <= 2 * own_s + stages.STALL_S, (own_s, slowness)
@@ -207,12 +211,12 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
         facts = facts_of(sites.replica("CA").dispatcher.driver)._replace(
             checkpoint=7, newest=7, held=7, is_closing=True
         )
-    deploy = stages.Deploy(lambda version: {})
+    deploy = stages.Deploy()
     deploy.stop(facts)
     for _ in "barrier", "checkpoint":
-        deploy.step(facts, Revisions(), False)
+        deploy.step(facts._replace(is_saved=False), Due())
         deploy.answered(True)
-    deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True), Revisions(), True)
+    deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True, is_saved=True), Due())
     assert deploy.stage is stages.Stage.SAVING
-    deploy.step(facts._replace(checkpoint=9, newest=9, held=8), Revisions(), True)
+    deploy.step(facts._replace(checkpoint=9, newest=9, held=8, is_saved=True), Due())
     assert deploy.stage is stages.Stage.STOPPED

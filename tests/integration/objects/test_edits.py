@@ -4,9 +4,10 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.sqlite import revisions
+from epaxos.machines.in_force import NOT_IN_FORCE
 from epaxos.sqlite.caller import CALLERS
 from epaxos.sqlite.commands import CHECKED_WRITE, run_call_of
+from epaxos.sqlite.releases import with_release
 from tests.support.edits import SOURCES, Release, open_bank, run
 
 EDITED = Release((11,))
@@ -34,26 +35,29 @@ async def test_lone_replica_starts_after_a_kill_and_an_edit_once_it_has_rested(a
 
 
 @pytest.mark.trio
-async def test_run_is_paused_while_its_source_differs_and_goes_on_without_a_dead_voter(autojump_clock):
+async def test_run_is_sent_on_while_its_release_is_not_in_force_and_goes_on_without_a_dead_voter(autojump_clock):
     async with open_bank("sqlite") as sites:
         assert await sites.pay("CA")
         await sites.stop("IR", kill=True)
         assert await sites.pay("CA") and await sites.restart(EDITED, ["CA"])
-        with pytest.raises(epaxos.Rejected, match=r"`run` is paused: VA has machine_version 1 .*, CA has"):
-            await epaxos.sql(sites.at["VA"]).run("paused")
+        assert await sites.pay("CA") and await sites.pay("VA") and await sites.pay("CA")
+        await epaxos.sql(sites.at["CA"]).execute("CREATE TABLE more (id)")
+        assert sites.at["CA"].status()["sends_calls_on"] and await sites.check("CA")
+        await trio.sleep(1)
+        assert "CA runs another release, which differs in the module shop" in sites.at["VA"].status()["code_defects"][0]
         assert await sites.restart(EDITED, ["VA"]) and await sites.pay("VA")
-        assert await sites.restart(EDITED, ["IR"]) and sorted(sites.told.values()) == [10, 10, 11]
+        assert await sites.restart(EDITED, ["IR"]) and sorted(sites.told.values()) == [10] * 5 + [11]
 
 
 @pytest.mark.trio
-async def test_command_of_a_replaced_source_has_no_effect(autojump_clock):
+async def test_command_of_a_replaced_release_has_no_effect(autojump_clock):
     """A voter that has crashed with a command under way brings it back after the deploy."""
     async with open_bank("sqlite", 1) as sites:
         assert await sites.pay("CA")
         caller = CALLERS[sites.at["CA"]]
-        late = caller.deploy.revision.pack() + caller._command(CHECKED_WRITE, run_call_of("late"))
+        late = with_release(sites.at["CA"].machine.in_force.hash, caller._command(CHECKED_WRITE, run_call_of("late")))
         assert await sites.restart(EDITED, ["CA"]) and await sites.pay("CA")
-        with pytest.raises(epaxos.Refused, match=revisions.NOT_IN_FORCE):
+        with pytest.raises(epaxos.Refused, match=NOT_IN_FORCE):
             await sites.at["CA"].propose(late, writes=[b"sqlite"])
 
 

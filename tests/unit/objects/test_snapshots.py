@@ -406,14 +406,13 @@ def test_the_kit_passes_a_correct_upgrade():
 @pytest.mark.parametrize(
     ("base", "body", "options", "text"),
     [
-        (Cents, {}, {"migrations": []}, "cannot start from a snapshot after 10 calls.*no attribute 'balances'"),
+        (Cents, {}, {"migrations": []}, "cannot start from a snapshot after 2 calls.*no attribute 'balances'"),
         (
             Cents,
             {},
             {"migrations": [lambda state: state.update(cents=state.pop("balances"))]},
             r"everything\(\) is answ",
         ),
-        (Euros, {"add": None}, {}, "from the log alone: New has no method 'add'"),
         (Euros, {"machine_name": ""}, {}, "machine_name = 'bank'"),
     ],
 )
