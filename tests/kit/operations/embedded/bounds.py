@@ -19,7 +19,7 @@ FACTOR: Final = 32
 """The bounds shrink together, since each counts on the others. A disk's queue must still hold the largest command."""
 CONSTANTS: Final = (
     "epaxos.engine.apply.applied_log.REPLY_BYTES_MAX",
-    "epaxos.engine.apply.results.OLDER_LOGGED_BYTES",
+    "epaxos.engine.apply.results.SUMMED_BYTES",
     "epaxos.engine.apply.session_expiry.ENDS_MAX",
     "epaxos.engine.snapshot.fetch.UNSYNCED_BYTES",
     "epaxos.backup.restore.BACKLOG_BYTES",
