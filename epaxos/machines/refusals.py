@@ -15,8 +15,6 @@ import cbor2
 
 from epaxos.errors import Refused
 
-NAMED_SINCE: Final = 12
-"""The cluster version from which a refusal names its class."""
 _NAMED: Final = b"\xff"
 """No text in UTF-8 begins with this byte."""
 

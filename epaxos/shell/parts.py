@@ -163,8 +163,6 @@ class Parts(abc.ABC):
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None
         """The adapter through which the engine runs a program's own machine."""
-        if self.hosted is not None:  # the engine hears of the version only after its replay
-            self.hosted.rise(OLDEST_VERSION)
         self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
