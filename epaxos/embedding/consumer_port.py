@@ -28,8 +28,11 @@ from epaxos.replica import Replica
 from epaxos.shell.consumer import LogReader
 
 LOG: Final = b"LOG"
-WAIT_S: Final = 2.0
-"""How long `READ` waits for an entry. The empty page shows the consumer that its replica is alive."""
+WAIT_S: Final = 5.0
+"""How long `READ` waits for an entry. The empty page shows the consumer that its replica is alive.
+
+With a shorter wait, the empty pages of hundreds of idle consumers would cost a replica more than its writes.
+"""
 PAGE_BYTES: Final = 256 * 1024
 """A page ends with the entry that reaches this size."""
 SNAPSHOTS_MAX: Final = 2

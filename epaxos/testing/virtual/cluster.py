@@ -6,7 +6,7 @@ import io
 import json
 import random
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from typing import Any, Final
 
@@ -108,20 +108,21 @@ class VirtualCluster[M: StateMachine | BatchMachine]:
         self.machines[name] = self._make()
         return self.machines[name]
 
+    def _open(self, place: str, **options: Any) -> AbstractAsyncContextManager[Replica]:
+        """Return the block of a replica. `options` are arguments of `open_replica`."""
+        return open_replica(self.files.get(place, self.config), self._names[place], self._machine_for(place), **options)
+
     async def _run(
         self, name: str, options: dict[str, Any], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         if name in self._stops:
             raise ValueError(f"{name} runs already")
         log = Log(name, self.config.names, out=self._logs[name], form="json")
-        machine = self._machine_for(name)
         finish, scope, ended = self._stops[name] = trio.Event(), trio.CancelScope(), trio.Event()
         try:
             with scope:
-                async with open_replica(
-                    self.files.get(name, self.config),
-                    self._names[name],
-                    machine,
+                async with self._open(
+                    name,
                     data=self.disks[name],
                     network=self.network.at(list(self._names).index(name), self.files.get(name)),
                     log=log,

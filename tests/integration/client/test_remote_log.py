@@ -133,14 +133,25 @@ async def test_consumer_finds_the_replica_of_its_position_and_stays_there(
             await trio.sleep(admin_port.REQUEST_S + 2)  # the replica closes the idle line
 
 
-@pytest.mark.parametrize("fault", ["stop", "cut"])
-async def test_consumer_moves_on_from_a_failed_replica(autojump_clock: MockClock, sites: Sites, fault: str) -> None:
+@pytest.mark.parametrize("fault", ["stop", "cut", "freeze"])
+async def test_consumer_moves_on_from_a_failed_replica(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
     async with sites.worker() as log:
         await log.append(b"one", key=b"k")
         of_key, of_all = log.log(key=b"k"), log.log()
         assert await payloads(of_key, 1) == await payloads(of_all, 1) == [b"one"]
         if fault == "stop":
             await sites.cluster.stop("CA", cancel=True)
+        elif fault == "freeze":
+            answer = consumer_port.ConsumerConnection.answer
+
+            async def unless_at_ca(connection: Any, replica: epaxos.Replica, *args: Any) -> bytes:
+                if replica.name == "CA":
+                    await trio.sleep_forever()
+                return await answer(connection, replica, *args)
+
+            monkeypatch.setattr(consumer_port.ConsumerConnection, "answer", unless_at_ca)
         else:
             for other in "VA", "IR":
                 sites.cluster.network.cut("CA", other)

@@ -42,7 +42,7 @@ def test_follow_gives_calls_under_with(serve_object):
             diary.note("")
         one, failed = islice(calls, 2)
         assert (one.method, one.arguments, one.result, one.time) == ("note", {"line": "one"}, time, time)
-        assert isinstance(failed.error, KeyError)
+        assert isinstance(failed.error, KeyError) and failed.site == "test"
         assert next(epaxos.follow(diary, after=one.position)).id == failed.id
         assert next(epaxos.follow(diary, after="")).arguments == {"line": "before"}
         diary.count()
