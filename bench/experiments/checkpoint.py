@@ -101,6 +101,7 @@ def _key(site: int, number: int) -> bytes:
 def _run(options: CheckpointOptions, checkpoint_bytes: int, progress: Callable[[str], None]) -> Tail:
     limits = DEFAULT_LIMITS._replace(checkpoint_bytes=checkpoint_bytes)
     bench = VirtualBench(options.load_matrix(), limits=limits, seed=options.seed)
+    bench.await_fixed_quorum()
     bench.run_load(rate_per_s=options.rate_per_s, seconds=options.seconds, key=_key, progress=progress)
     bench.run_until(bench.now_us + DRAIN_US)
     took_us = sorted(each.took_us for each in bench.asked if each.took_us is not None)

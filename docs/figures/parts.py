@@ -104,7 +104,7 @@ PARTS: Final = {
         _SMALL,
     ),
 }
-OPTIONAL: Final = {"loss", "first"}
+OPTIONAL: Final = {"loss"}
 """The parts without which the pages can be written. Their figure then says how to measure them."""
 GROUPS: Final = {
     "real": [name for name, part in PARTS.items() if part.is_real],

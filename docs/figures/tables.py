@@ -8,6 +8,7 @@ from typing import Any, Final
 from epaxos.bench.experiments.contention import LOADS
 from epaxos.bench.harness import etcd
 from epaxos.bench.harness.sites import VERDICT_SLACK_US, VERDICT_TOLERANCE
+from epaxos.bench.report.faults import median_and_worst
 from epaxos.bench.report.findings import (
     FIGURES,
     Findings,
@@ -216,16 +217,21 @@ def hot_keys(result: Result) -> Pieces:
 
 def first_choice(result: Result) -> Pieces:
     """Yield the longest waits of `bench contention` in a settled cluster, and in one that is loaded from its start."""
-    options, (loads,) = result["options"], result["cells"].values()
+    options = result["options"]
+
+    def longest(load: str, system: str) -> str:
+        runs = (run["metrics"] for run in result["runs"] if (run["load"], run["system"]) == (load, system))
+        return median_and_worst(each["other_max_us"] for each in runs)
+
     rows = [
-        [title, *(whole_ms(max(each["hot_max_us"], each["other_max_us"])) for each in loads[load].values())]
+        [title, *(longest(load, system) for system in options["systems"])]
         for load, title in {"rare": "settled", "new": "loaded from its start"}.items()
     ]
-    yield Table(["cluster", *(f"{name_of(system)}, longest wait" for system in options["systems"])], rows, 1)
+    yield Table(["cluster", *map(name_of, options["systems"])], rows, 1)
     yield (
-        f"{options['rate_per_s']:g} commands/s at each site with 2 % conflicts, for {options['seconds']:g} s: the"
-        f" median of {options['seeds']} seeds. Raft has its leader before the load. The new cluster had its fixed"
-        f" quorum after {loads['new']['epaxos']['core_us'] / 1e6:.1f} s."
+        f"The longest wait in ms of a command without a conflict: the median of {options['seeds']} seeds, and the"
+        f" worst. Each site sends {options['rate_per_s']:g} commands/s for {options['seconds']:g} s, 2 % of them on one"
+        " key. Raft has its leader before the load."
     )
 
 
