@@ -416,3 +416,17 @@ async def test_a_voter_gets_time_to_enter_the_newest_epoch(
 
     monkeypatch.setattr("epaxos.cli.health.survey", survey)
     assert await show_without(config, Console(True), ["VA"], within_s=0) == 0
+
+
+@pytest.mark.parametrize("sends_calls_on", [False, True])
+async def test_without_counts_a_lagging_voter_only_if_it_sends_its_calls_on(
+    autojump_clock: MockClock, make_config: MakeConfig, sends_calls_on: bool
+) -> None:
+    async with running(make_config(3), History) as cluster:
+        await cluster.replicas["VA"].propose(b"one", retry_s=30)
+        await trio.sleep(SETTLE_S)
+        found = [each.status() for each in cluster.replicas.values()]
+        found[0] |= {"executed": 0, "sends_calls_on": sends_calls_on}
+        with mock.patch("epaxos.cli.health.survey", mock.AsyncMock(return_value=found)):
+            fails = await show_without(cluster.config, Console(True), ["VA"], within_s=0)
+    assert bool(fails) != sends_calls_on
