@@ -1,4 +1,4 @@
-"""The replicated object of the manual, and the web service around it, as real processes."""
+"""The replicated object of the manual, and a web service around a machine on bytes, as real processes."""
 
 import itertools
 import json
@@ -29,6 +29,7 @@ PAYMENTS = 84
 @pytest.fixture
 def folder(repository, tmp_path, cluster_text):
     shutil.copytree(repository / "examples", tmp_path, dirs_exist_ok=True)
+    shutil.copy(repository / "tests" / "e2e" / "payment_service.py", tmp_path / "service.py")
     (tmp_path / "cluster.toml").write_text(cluster_text(3, ports=free_ports(6)))
     return tmp_path
 
@@ -52,7 +53,7 @@ def test_the_blocking_form_has_the_types_of_the_methods(repository, tmp_path):
 
 
 class Service:
-    """The three sites of examples/service.py, and the deploy that `page` shows."""
+    """The three sites of `payment_service.py`, and the deploy that `page` shows."""
 
     def __init__(self, folder, stack, monkeypatch, page):
         self.folder, self.stack, self.monkeypatch = folder, stack, monkeypatch
@@ -114,7 +115,7 @@ class Service:
 
     def edit(self):
         """Make the changes that the page shows."""
-        shutil.copy(program := self.folder / "service.py", self.folder / "service_1.py")
+        shutil.copy(program := self.folder / "payments.py", self.folder / "payments_1.py")
         lines = [line[1:] for block in self.blocks if block.kind == "diff" for line in block.text.splitlines(True)]
         for old, new in zip(lines[::2], lines[1::2], strict=True):
             program.write_text(program.read_text().replace(old, new))
@@ -153,7 +154,7 @@ async def test_the_service_deploys_its_second_version_and_states_each_payment_on
     await service.all_state("alice", [100, -30, 5, 5, 9])
 
     await service.kill("IR")
-    shutil.copy(folder / "service_1.py", folder / "service.py")
+    shutil.copy(folder / "payments_1.py", folder / "payments.py")
     service.monkeypatch.setenv("SITE", "IR")
     async with running(folder, "-m", "uvicorn", "service:app", "--port", str(service.ports["IR"])) as old:
         with trio.fail_after(WITHIN_S):
@@ -176,13 +177,13 @@ async def test_the_next_statement_has_each_payment_under_traffic_at_all_sites(se
 @pytest.mark.trio
 async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_the_start(service, folder):
     # On a slow machine a periodic checkpoint would come first, and leave nothing to replay, or stop CA as diverged.
-    program = folder / "service.py"
+    program = folder / "payments.py"
     never = "from epaxos.engine.snapshot.comparisons import Comparisons\nComparisons.interval_us = lambda *_: 1 << 62\n"
     program.write_text(program.read_text() + never)
     await service.start(*SITES)
     assert await service.ask("CA", "alice?amount=100") == 100
     await service.all_state("alice", [100])
-    shutil.copy(program, folder / "service_1.py")
+    shutil.copy(program, folder / "payments_1.py")
     program.write_text(program.read_text().replace("    return amount\n", "    return amount - 1\n"))
     assert b"machine_version" in (await service.check()).stderr
     await service.kill("CA")

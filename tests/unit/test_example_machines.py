@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import json
 from pathlib import Path
@@ -9,7 +10,7 @@ from random import Random
 
 import pytest
 
-from epaxos.testing import check_machine
+from epaxos.testing import check_machine, cluster
 
 Made = tuple[bytes, list[bytes], list[bytes]]
 
@@ -63,7 +64,7 @@ def setting(rng):
     ("module", "name", "commands", "reads"),
     [
         ("ledger", "Ledger", ledger, balance),
-        ("service", "Ledger", payments, last_event),
+        ("payments", "Ledger", payments, last_event),
         ("stock", "Stock", ledger, amount),
         ("jobs", "Jobs", jobs, counts),
         ("settings", "Settings", settings, setting),
@@ -72,16 +73,39 @@ def setting(rng):
 @pytest.mark.thorough
 def test_the_example_machine_passes_the_machine_check(module, name, commands, reads, repository, monkeypatch):
     monkeypatch.syspath_prepend(str(repository / "examples"))
-    monkeypatch.setattr("logging.basicConfig", lambda **_: None)  # the service calls it when it is imported
     report = check_machine(getattr(importlib.import_module(module), name), commands, reads=reads)
     assert report.hash_seeds == 2 and (report.pairs > 100 or module == "jobs")
 
 
 @pytest.mark.thorough
-def test_the_test_of_the_service_passes(repository, monkeypatch):
+def test_the_test_of_the_box_office_passes(repository, monkeypatch, tmp_path):
+    monkeypatch.syspath_prepend(str(repository / "examples" / "boxoffice"))
+    importlib.import_module("test_office").test_a_hold_outlives_its_region_and_expires(tmp_path)
+
+
+@pytest.mark.thorough
+def test_each_payment_is_booked_and_mailed_once(repository, monkeypatch):
+    async def scenario():
+        receipts = asyncio.Queue()
+        async with cluster(example.Ledger) as sites, asyncio.timeout(120):
+            first = await example.pay(sites.replicas["CA"], "alice", 100, "r1")
+            await sites.stop("CA")
+            assert await example.pay(sites.replicas["VA"], "alice", 100, "r1") == first
+            with pytest.raises(example.StaleVersion):
+                await example.pay(sites.replicas["VA"], "alice", -30, "r2", expected=0)
+            await example.pay(sites.replicas["VA"], "alice", -30, "r2", expected=1)
+            await sites.replace_disk("CA")
+            tasks = [asyncio.create_task(example.send_receipts(each, receipts.put)) for each in sites.replicas.values()]
+            reports = (entry async for entry in sites.replicas["IR"].log() if b"sent" in entry.payload)
+            for _ in range(2):
+                await anext(reports)
+            assert receipts.qsize() == 2
+            for task in tasks:
+                task.cancel()
+
     monkeypatch.syspath_prepend(str(repository / "examples"))
-    monkeypatch.setattr("logging.basicConfig", lambda **_: None)
-    importlib.import_module("test_service").test_each_payment_is_booked_and_mailed_once()
+    example = importlib.import_module("payments")
+    asyncio.run(scenario())
 
 
 def test_two_jobs_of_one_name_are_two_jobs(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.thorough
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "OLDER-RELEASES.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md")]
 PAGES += [*ROOT.glob("tests/*/*.md"), *ROOT.glob("epaxos/*/*.md")]
-OF_THE_READER = {"visits.py", "tickets.py", "counter.py", "relay.py", "service_1.py", "Job.due", "Order.note"}
+OF_THE_READER = {"visits.py", "tickets.py", "counter.py", "relay.py", "payments_1.py", "Job.due", "Order.note"}
 """Names in the programs of users, which examples make up."""
 
 

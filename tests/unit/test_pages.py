@@ -57,9 +57,11 @@ def test_a_page_shows_its_whole_program(page: str, program: str) -> None:
     assert source in [block.text for block in blocks(DOCS / "how-to" / f"{page}.md")]
 
 
-@pytest.mark.parametrize(("page", "program"), [("build-a-service", "service"), ("keep-state-in-a-database", "stock")])
+@pytest.mark.parametrize(
+    ("page", "program"), [("build-a-service", "boxoffice/*"), ("keep-state-in-a-database", "stock")]
+)
 def test_the_excerpts_of_a_page_occur_in_its_program(page: str, program: str) -> None:
-    source = (ROOT / "examples" / f"{program}.py").read_text(encoding="utf-8")
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "examples").glob(f"{program}.py"))
     excerpts = [block.text for block in blocks(DOCS / "how-to" / f"{page}.md") if block.kind == "python"]
     assert excerpts
     assert [part for each in excerpts for part in each.split("    # …\n") if part not in source] == []
