@@ -129,8 +129,12 @@ _ROWS: Final = {
         engine.test_a_burst_of_endless_scripts_shares_one_retried_batch,
     ),
     "a-decided-first-try-is-safe": (
-        (_BATCHING + "connection_order", " or proposed.batch.allowance", ""),
+        (_BATCHING + "connection_order", " or proposed.batch.allowance or", " or"),
         engine.test_a_write_waits_for_a_decided_batch_that_may_postpone_its_predecessor,
+    ),
+    "a-read-holds-the-memory-of-a-retry": (
+        (_BATCHING + "connection_order", "kind & READS and proposed.batch.allowance", "False"),
+        engine.test_later_reads_do_not_take_the_memory_for_which_postponed_commands_wait,
     ),
     "a-write-overtakes-a-reading-script": (
         (_BATCHING + "headroom", "also_whole=True", "also_whole=False"),

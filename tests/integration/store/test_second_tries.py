@@ -49,6 +49,23 @@ async def test_a_postponed_script_keeps_its_place_its_watch_and_its_single_effec
             nursery.start_soon(push_at_random, await link(site), await link("IR"), f"list:{seed}", Random(seed))
 
 
+@pytest.mark.parametrize("kind", [(), ("FIFO",)])
+async def test_a_postponed_reading_script_keeps_its_place_among_the_calls_of_a_session(autojump_clock, kind):
+    count_keys = "EVAL_RO", "string.rep('x', 2e7) return redis.call('DBSIZE')", 0
+    async with linked_store() as (_, link):
+        kv = await link("CA")
+        call = "EPAXOS", "CALL", await kv("EPAXOS", "SESSION", "OPEN", *kind)
+        reading = (*call, 2, 0, *count_keys) if kind else count_keys
+        commands = (
+            (*call, 1, 0, "INCR", "a"),
+            reading,
+            (*call, 3 if kind else 2, 0, "INCR", "b"),
+            ("EVAL", "return 7", 0),
+        )
+        assert await kv.pipeline(*commands) == [1, 1, 1, 7]
+        assert await (await link("IR"))("MGET", "a", "b") == [b"1", b"1"]
+
+
 async def test_a_transaction_may_have_eight_batches(autojump_clock):
     async with linked_store() as (_, link), trio.open_nursery() as nursery:
         kv = await link("CA")
