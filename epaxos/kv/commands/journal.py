@@ -39,6 +39,8 @@ _MEMBER_BYTES: Final = 128
 """The same for a member that a command names."""
 
 _IN_PLACE: Final = frozenset((append.code, setbit.code, setrange.code))
+_WITH_MEMBERS: Final = (Hash, Set, SortedSet)
+_COPIED: Final = (List, Stream)
 _OF_THE_LEFT: Final = (Undo.PUSH_LEFT, Undo.POP_LEFT)
 _OF_AN_END: Final = (*_OF_THE_LEFT, Undo.PUSH_RIGHT, Undo.POP_RIGHT)
 _POPS: Final = (Undo.POP_LEFT, Undo.POP_RIGHT)
@@ -227,7 +229,7 @@ class Journal:
             undo = Undo.MEMBERS
             payload = command[0].payload
         args = unpack_args(payload) or []
-        if undo is Undo.MEMBERS and isinstance(value, Hash | Set | SortedSet):
+        if undo is Undo.MEMBERS and isinstance(value, _WITH_MEMBERS):
             self.count_record(run, _MEMBER_BYTES * len(args) + len(payload))
             self._keep_members(key, value, args)
             return len(args)
@@ -239,7 +241,7 @@ class Journal:
             return len(last)
         if self._store.version >= older.UNCOPIED_SINCE and self._keep_uncopied(key, value, command):
             return 0
-        if not (self._is_older or isinstance(value, List | Stream)):
+        if not (self._is_older or isinstance(value, _COPIED)):
             self._unsettled.append(_Whole(key, value))
             return 0
         self._keep_whole(key, value)
