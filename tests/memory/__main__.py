@@ -4,9 +4,10 @@
     python -m tests.memory 7 --real
 
 A seed draws a protocol, one to five voters of unequal size, how full they are, and one event: large commands, scripts,
-writes during a snapshot, or many names of keys. It checks:
+transactions, writes during a snapshot, or many names of keys. It checks:
 
     alive     No replica needs more memory than it has.
+    whole     Each transaction has all of its effects or none, as its reply says.
     return    After FLUSHALL, every replica takes writes and scripts again.
 """
 

@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from itertools import batched
 from typing import NamedTuple
 
 import hiredis
@@ -14,6 +15,21 @@ SET_BIT = "return redis.call('SETBIT', KEYS[1], ARGV[1], 1)"
 TAKE_ALL = "local all = redis.call('LRANGE', KEYS[1], 0, -1) redis.call('DEL', KEYS[1]) return all"
 TAKE_ONE = "return redis.call('LPOP', KEYS[1])"
 APPEND_ALL = "for i = 1, #KEYS do redis.call('APPEND', KEYS[i], 'x') end"
+COPY = "return redis.call('COPY', KEYS[1], KEYS[2])"
+ARCHIVE = "for _, order in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do redis.call('RPUSH', KEYS[2], order) end"
+REPORT = """local rows = {}
+for n = 1, tonumber(ARGV[1]) do rows[n] = {} end
+redis.call('SMOVE', KEYS[1], KEYS[2], '1')
+return redis.call('ZUNIONSTORE', KEYS[3], 1, KEYS[1])"""
+GARBAGE = "local text = 'x' while true do text = text .. text end return redis.call('GET', KEYS[1])"
+COLLECTIONS = {
+    "zset": (250, lambda numbers: [("ZADD", "model", *(each for each in numbers for _ in range(2)))]),
+    "hash": (190, lambda numbers: [("HSET", "model", *(each for each in numbers for _ in range(2)))]),
+    "set": (140, lambda numbers: [("SADD", "model", *numbers)]),
+    "list": (70, lambda numbers: [("RPUSH", "model", *numbers)]),
+    "stream": (130, lambda numbers: [("XADD", "model", "*", "n", each) for each in numbers]),
+}
+"""type -> the memory of an element, and the commands that add these elements to the key `model`."""
 PAGE_BYTES = 500_000
 
 
@@ -96,8 +112,8 @@ class Load:
             for at, command in enumerate(commands):
                 nursery.start_soon(self._ask, names[at % len(names)], [command], at * apart_s)
 
-    async def _fill(self, make=lambda key: ("SETBIT", key, 8 * PAGE_BYTES, 1)):
-        while await self._sites.share_in_use() < self._case.share:
+    async def _fill(self, make=lambda key: ("SETBIT", key, 8 * PAGE_BYTES, 1), spare=0.0):
+        while await self._sites.share_in_use() < self._case.share - spare:
             keys = [f"page:{len(self._pages) + at}" for at in range(self._unit_bytes // 16 // PAGE_BYTES)]
             self._pages += keys
             if any(map(_is_error, await self._ask(self._richest, map(make, keys)))):
@@ -107,6 +123,31 @@ class Load:
         """These strings are in the same condition as after a SET or a restart."""
         await self._ask(self._richest, [("SET", "model", bytes(PAGE_BYTES))])
         await self._fill(lambda key: ("COPY", "model", key))
+
+    async def _make_model(self, kind, size_bytes):
+        element_bytes, adding = COLLECTIONS[kind]
+        numbers = range(size_bytes // element_bytes)
+        for part in batched(numbers, 5_000, strict=False):
+            await self._ask(self._richest, adding(part))
+
+    async def _at_all_sites(self, pipeline):
+        """Send `pipeline(name)` to each site at once."""
+        async with trio.open_nursery() as nursery:
+            for name in self._sites.names:
+                nursery.start_soon(self._ask, name, pipeline(name))
+
+    async def _archive(self, name, at, middle):
+        """Run a transaction that archives a list and deletes it, and check that it has all of its effects or none."""
+        begun, orders, archive, ended = (f"{kind}:{at}" for kind in ("begun", "orders", "archive", "ended"))
+        queued = [("SET", begun, 1), ("EVAL", ARCHIVE, 2, orders, archive), ("DEL", orders), ("SET", ended, 1)]
+        queued.insert(self._rng.randrange(len(queued) + 1), middle)
+        *_, reply = await self._ask(name, [("MULTI",), *queued, ("EXEC",)])
+        found = await self._ask(name, [("EXISTS", key) for key in (begun, orders, archive, ended)])
+        none, all_ = [0, 1, 0, 0], [1, 0, 1, 1]
+        if str(reply).startswith("UNKNOWN") or any(map(_is_error, found)):
+            return
+        if found != (none if _is_error(reply) else all_) or (isinstance(reply, list) and any(map(_is_error, reply))):
+            raise Broken(f"a transaction is cut: begun, orders, archive and ended are {found} after {str(reply)[:200]}")
 
     # -- the events
 
@@ -154,6 +195,32 @@ class Load:
         bits = 8 * self._unit_bytes // self._rng.choice((16, 32, 128))
         return [("EVAL", SET_BIT, 1, f"seen:{at}", bits) for at in range(count)]
 
+    async def transactions(self):
+        await self._make_model(self._rng.choice(list(COLLECTIONS)), self._unit_bytes // 128)
+        for at in range(6):
+            order_bytes = min(self._unit_bytes // self._rng.choice((16, 64, 1024)) // 100, PAGE_BYTES)
+            await self._ask(self._richest, [("RPUSH", f"orders:{at}", bytes(order_bytes))] * 100)
+        await self._ask(self._richest, [("SETBIT", "large", 8 * PAGE_BYTES, 1)])
+        await self._fill(spare=0.3)
+        names = self._sites.names
+        async with trio.open_nursery() as nursery:
+            for at in range(6):
+                copy = f"copy:{at}"
+                middles = ("EVAL", COPY, 2, "model", copy), ("COPY", "model", copy), ("EVAL", GARBAGE, 1, copy)
+                middle = self._rng.choice((*middles, ("MGET", *["large"] * 300), ("PING",)))
+                nursery.start_soon(self._archive, names[at % len(names)], at, middle)
+
+    async def scripts_copy_collections(self):
+        await self._make_model(self._rng.choice(list(COLLECTIONS)), self._unit_bytes // self._rng.choice((20, 40, 80)))
+        await self._fill(spare=0.3)
+        await self._at_all_sites(lambda name: [("EVAL", COPY, 2, "model", f"{name}:{at}") for at in range(8)])
+
+    async def script_uses_every_kind_of_memory(self):
+        await self._make_model("set", self._unit_bytes // self._rng.choice((8, 16)))
+        await self._fill()
+        rows = self._unit_bytes // self._rng.choice((4_000, 8_000))
+        await self._at_all_sites(lambda name: [("EVAL", REPORT, 3, "model", "banned", f"ranking:{name}", rows)])
+
     async def missing_keys(self):
         await self._fill()
         verb = self._rng.choice(("MGET", "MGET", "DEL"))
@@ -165,6 +232,7 @@ class Load:
 EVENTS = (
     *("imports", "copies", "bitmaps_in_a_snapshot", "strings_in_a_snapshot", "script_takes_a_list"),
     *("script_changes_all_strings", "pipeline_of_scripts", "known_script_turns_large", "missing_keys"),
+    *("transactions", "scripts_copy_collections", "script_uses_every_kind_of_memory"),
 )
 
 

@@ -26,6 +26,13 @@ def test_the_meter_notices_a_snapshot_that_does_not_give_way(monkeypatch):
         lived(Case("raft", (4, 4, 1), 0.9, "strings_in_a_snapshot"))
 
 
+@pytest.mark.slow
+def test_the_load_notices_a_transaction_that_is_cut(monkeypatch):
+    monkeypatch.setattr("epaxos.kv.commands.journal.Journal.undo", lambda self: None)
+    with pytest.RaisesGroup(pytest.RaisesExc(Broken, match="is cut"), flatten_subgroups=True):
+        lived(Case("raft", (1,), 0.75, "transactions"))
+
+
 @pytest.mark.e2e
 def test_five_processes_survive_a_known_script_that_turns_large():
     outcomes = trio.run(live, RealSites, Case("epaxos", (1, 1, 4, 1, 1), 0.8, "known_script_turns_large"), 0)
