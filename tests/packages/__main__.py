@@ -8,6 +8,10 @@ replicas, and fails if something is wrong. They share one cluster, since each ha
 from __future__ import annotations
 
 import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
@@ -28,6 +32,10 @@ PROGRAM_WITHIN_S: Final = 120.0
 SITES: Final = ("CA", "VA", "IR")
 ALONE: Final = "bullmq"
 """Its backlog holds the replicas for seconds, in which the locks and keys of other programs would expire."""
+SMALL: Final = ("prlimit", f"--data={512 << 20}", sys.executable, "-m", "epaxos")
+"""Starts the replicas of `ALONE` with the memory of a small container."""
+EVERYWHERE: Final = "socket.io"
+"""Its program gets the addresses of all replicas."""
 
 
 async def run(program: Program, addresses: list[str]) -> tuple[int | None, str]:
@@ -39,6 +47,17 @@ async def run(program: Program, addresses: list[str]) -> tuple[int | None, str]:
             with trio.move_on_after(PROGRAM_WITHIN_S):
                 code = await process.wait()
         return code, printed(output)
+
+
+@asynccontextmanager
+async def replicas(*, is_small: bool) -> AsyncIterator[list[str]]:
+    """Run a cluster, and yield the addresses of its replicas. Raises if a replica ends."""
+    with TemporaryDirectory(prefix="epaxos-packages-") as directory:
+        spec = ClusterSpec(names=SITES, directory=Path(directory))
+        async with local_cluster(replace(spec, program=SMALL) if is_small else spec) as cluster:
+            await cluster.wait_ready(within_s=WITHIN_S)
+            yield [f"redis://127.0.0.1:{cluster.port(name)}" for name in SITES]
+            cluster.check()
 
 
 async def run_all(chosen: list[Program]) -> dict[str, str]:
@@ -63,18 +82,11 @@ async def run_all(chosen: list[Program]) -> dict[str, str]:
             async with one_cut_off(Path(directory)) as addresses:
                 for program in failing_over:
                     await one(program, addresses)
-    with TemporaryDirectory(prefix="epaxos-packages-") as directory:
-        async with local_cluster(ClusterSpec(names=SITES, directory=Path(directory))) as cluster:
-            await cluster.wait_ready(within_s=WITHIN_S)
-            addresses = [f"redis://127.0.0.1:{cluster.port(name)}" for name in SITES[:2]]
-            async with trio.open_nursery() as nursery:
-                for program in chosen:
-                    if program.package != ALONE:
-                        nursery.start_soon(one, program, addresses)
-            for program in chosen:
-                if program.package == ALONE:
-                    await one(program, addresses)
-            cluster.check()
+    for is_alone in False, True:
+        if group := [each for each in chosen if (each.package == ALONE) == is_alone]:
+            async with replicas(is_small=is_alone) as addresses, trio.open_nursery() as nursery:
+                for program in group:
+                    nursery.start_soon(one, program, addresses if program.package == EVERYWHERE else addresses[:2])
     return found
 
 

@@ -27,7 +27,7 @@ WORKERS: Final = {
 }
 """Package -> the arguments of Python that start a worker, as in its manual."""
 
-ENVIRONMENT: Final = "redis-7"
+ENVIRONMENT: Final = "redis-8"
 JOBS: Final = Path(__file__).parent / "jobs"
 SITES: Final = ("CA", "VA")
 THIRD: Final = "IR"

@@ -25,7 +25,7 @@ _HEAD: Final = """\
 <!-- Written by `make test-packages ARGS=--write` from a run; a test holds it to the programs. Edit these instead. -->
 
 Each package runs unchanged, with the address of a replica in place of that of a Redis server. Each program uses two
-replicas at different sites. All of them run against three replicas in the night check.
+or three replicas at different sites. All of them run in the night check, BullMQ against replicas of 512 MiB.
 
 | package, with a link to its program | use | result |
 |---|---|---|
