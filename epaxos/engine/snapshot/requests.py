@@ -61,6 +61,7 @@ class Requests(Sleeper):
         self._submit = submit
         self._now_us = now_us
         self._open: list[_Request] = []
+        checkpoints.is_awaited = lambda: any(each.item.awaits_snapshot for each in self._open)
 
     def ask(self, item: AskCheckpoint) -> None:
         """Propose a checkpoint for a new request.

@@ -23,10 +23,13 @@ from epaxos.machines.in_force import NOT_IN_FORCE
 from epaxos.machines.interface import OtherCode
 from epaxos.machines.rerun import why_not_rerun
 from epaxos.objects.encoding.older import LOCKSTEP_SINCE
+from epaxos.objects.schema import Schema
 
 OLDER_SWITCH: Final = b"\xffswitch"
 """Begins the command that changes the revisions in force."""
 FINISH_FIRST: Final = "Deploy an edited class only after `epaxos finish-upgrade`"
+_BODIES_SINCE: Final = 12
+"""Below this cluster version, a method could be edited without any step."""
 _HASHES: Final = re.compile(r"\+[^(]*")
 
 
@@ -39,39 +42,33 @@ def revisions_in(marks: Mapping[str, str], version: int) -> dict[str, str]:
     }
 
 
-def check(name: str, mark: str, own: Mapping[str, str]) -> None:
-    """Raise OtherCode if a class with `own` marks must not run a call with this mark, which may be empty."""
+def check(name: str, mark: str, version: int, schema: Schema) -> None:
+    """Raise OtherCode if a class must not run a call of a cluster version with this mark, which may be empty."""
+    own = schema.older_marks
     if not mark:
         if not own.get(name, "1(").startswith("1("):
             raise OtherCode(f"the log has a call of `{name}` in version 1, and this class has another version")
     elif name not in own or _HASHES.sub("", mark.split()[0]) != own[name].split()[0]:
         raise OtherCode(f"the log has a call of `{name}`, which this class lacks, or has with another version or keys")
-    elif advice := _why_not_as_body(mark, own[name], own):
+    elif version >= _BODIES_SINCE and name in schema.older_bodies and (advice := _why_not_as_body(mark, name, own)):
         raise OtherCode(f"the log has a call of `{name}` with another body. {FINISH_FIRST}", advice)
 
 
-def is_edited(name: str, theirs: Mapping[str, str], own: Mapping[str, str]) -> bool:
+def is_edited(name: str, theirs: Mapping[str, str], schema: Schema) -> bool:
     """True if a voter with these marks and this replica could not run each other's calls of a method."""
     if name not in theirs:
         return bool(theirs)
-    revision, _, rest = theirs[name].partition(" ")
-    mark = f"{_HASHES.sub('', revision).replace('(', '+.(')} {rest}"  # as in a call whose revision has a source
     try:
-        check(name, mark, own)
+        check(name, theirs[name], _BODIES_SINCE, schema)
     except OtherCode:
         return True
     return False
 
 
-def _why_not_as_body(mark: str, own: str, marks: Mapping[str, str]) -> str:
-    """Bytecode differs with each Python. A revision without a source is from a time when an edit needed no step."""
-    (revision, body, python, *_), (_, own_body, own_python) = mark.split(), own.split()
-    is_other = _has_source(revision) and python == own_python and body != own_body
-    return why_not_rerun(sorted(marks.items())) if is_other else ""
-
-
-def _has_source(revision: str) -> bool:
-    return "." in revision
+def _why_not_as_body(mark: str, name: str, own: Mapping[str, str]) -> str:
+    """Return the advice for a body that differs. That of another Python says nothing."""
+    (_, body, python, *_), (_, own_body, own_python) = mark.split(), own[name].split()
+    return why_not_rerun(sorted(own.items())) if python == own_python and body != own_body else ""
 
 
 class Revisions:
@@ -99,10 +96,10 @@ class Revisions:
     def completion(self, own: Mapping[str, str]) -> bytes:
         """Return the switch that adds the methods which were never called, or nothing if there are none.
 
-        Revisions with a source are left to the last release, which cannot run a command with both kinds.
+        Revisions with the hash of a source, after a dot, are left to the last release, which cannot mix both kinds.
         """
         lacking = {name: mark.split()[0] for name, mark in own.items() if name not in self.in_force}
-        if not lacking or any(map(_has_source, self.in_force.values())):
+        if not lacking or any("." in each for each in self.in_force.values()):
             return b""
         return OLDER_SWITCH + cbor2.dumps([self.switches, self.in_force | lacking])
 

@@ -28,9 +28,9 @@ RETRY_S: Final = 0.05
 """The wait after a request that has failed. A replica without a quorum rejects one at once."""
 LOOK_S: Final = 0.5
 """The longest time between two steps while a deploy is unfinished. No event tells that a voter stays away."""
-UNEXECUTED_MAX: Final = 50_000
-"""A voter that only votes keeps all decisions in its memory. So it fetches a snapshot once its peers have executed this
-many commands, even if it cannot go on from there."""
+UNEXECUTED_BYTES: Final = 64 << 20
+"""A voter that only votes keeps all decisions in its memory. So it fetches a snapshot, even one that it cannot go on
+from, once it has stored this much besides the size of its last one."""
 UNTHROTTLED_US: Final = 3_000_000
 """Snapshots are written at disk speed for this long after a step that unthrottles."""
 
@@ -51,8 +51,8 @@ class Handover:
         self._unpinned: set[PeerId] = set()
         self._sought = NEVER
         """The last `FetchFrom` of this incarnation."""
-        self._executed = 0
-        """The number of commands that the peers had executed when this incarnation first heard of them."""
+        self._stored_bytes = 0
+        """What the disk had stored when this incarnation began."""
 
     @property
     def _driver(self) -> Driver:
@@ -77,7 +77,7 @@ class Handover:
 
     def _attach(self, nursery: trio.Nursery) -> None:
         self._sought = NEVER
-        self._executed = 0
+        self._stored_bytes = self._driver.store.counters.stored_bytes
         if isinstance(machine := self._driver.machine, ReleasedMachine):
             machine.in_force.on_switch = self._wake
             self._driver.links.relayed = partial(self.relay.received, nursery)
@@ -121,13 +121,17 @@ class Handover:
             driver.readiness.out_of_force = switch.why_not_ready(facts, in_force.own, last_resort)
 
     def _seek(self, facts: Facts, in_force: InForce) -> None:
-        executed = max((each.report.executed or 0 for each in facts.others if each.report.usable_from), default=0)
-        self._executed = self._executed or executed
-        takes_any = executed > self._executed + UNEXECUTED_MAX or facts.is_left_behind
-        if (sought := switch.sought(facts, in_force.own, takes_any=takes_any)) != self._sought:
+        driver = self._driver
+        size_bytes = 0 if (manifest := driver.engine.snapshots.newest) is None else manifest.size_bytes
+        is_full = driver.store.counters.stored_bytes - self._stored_bytes > UNEXECUTED_BYTES + size_bytes
+        sought = switch.sought(facts, in_force.own, takes_any=False)
+        driver.readiness.fetches_in_vain = sought == NEVER
+        if sought == NEVER:
+            sought = switch.sought(facts, in_force.own, takes_any=is_full or facts.is_left_behind)
+        if sought != self._sought:
             self._sought = sought
-            self._driver.post(FetchFrom(sought))
-            self._driver.announce(awaited_checkpoint=0 if sought == NEVER else sought)
+            driver.post(FetchFrom(sought))
+            driver.announce(awaited_checkpoint=0 if sought == NEVER else sought)
 
     def _unpin_absent(self, driver: Driver) -> None:
         """End the pins of peers without a link. They would end with this process, and may prevent its last snapshot.

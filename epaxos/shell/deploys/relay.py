@@ -68,6 +68,7 @@ class Relay:
         self._waiting: dict[int, trio.MemorySendChannel[list[Any]]] = {}
         self._waiting_bytes = 0
         self._serving = 0
+        self._has_written = False
 
     @property
     def only_votes(self) -> bool:
@@ -84,6 +85,10 @@ class Relay:
         is_ruled = driver.cluster_version >= RELEASES_SINCE and driver.membership.is_voter
         return self.only_votes or (is_ruled and driver.engine.snapshots.has_state)
 
+    def sends_read_on(self, *, stale: bool) -> bool:
+        """True if a read goes to a peer. A stale one must see the writes that this replica has sent on."""
+        return self.sends_on if self._has_written or not stale else self.only_votes
+
     def demand_in_force(self) -> None:
         """Raise Rejected if this voter sends its calls on."""
         if self.sends_on:
@@ -91,10 +96,11 @@ class Relay:
 
     async def read(self, calls: Calls, *, stale: bool) -> bytes:
         """Make one attempt at `Target.read_here` at a peer."""
-        return await self._ask("read", calls, stale)
+        return await self._ask("read", calls, stale and not self._has_written)
 
     async def write(self, calls: Calls, session: BareSession, number: int, *, has_keys: bool = True) -> bytes:
         """Make one attempt at `Target.write_here` at a peer."""
+        self._has_written = True
         floor = min(session.numbers.low_watermark, number - 1)
         return await self._ask("write", calls, [*session.id], number, floor, has_keys)
 
@@ -141,7 +147,7 @@ class Relay:
         driver = self._dispatcher.driver
         voters = (each for each in driver.membership.roster.others() if each.is_linked and each.report.runs_calls)
         if able := [each for each in voters if not each.report.is_stopping]:
-            return min(able, key=lambda each: each.rtt_us or 0)
+            return min(able, key=lambda each: (each.report.is_disk_full, each.rtt_us or 0))
         self._on_stall()
         if not driver.readiness.has_quorum:
             raise driver.engine.no_quorum()
@@ -164,8 +170,10 @@ class Relay:
             nursery.start_soon(self._serve, peer, number, [kind, *rest])
 
     async def _serve(self, peer: Peer, number: int, request: list[Any]) -> None:
+        reply: list[Any] = ["unknown", "no result in time"]
         try:
-            reply: list[Any] = ["reply", await self._answer(peer, request)]
+            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):  # the peer has given up by then
+                reply = ["reply", await self._answer(peer, request)]
         except Rejected as error:
             is_local = error.reason == "closed" or isinstance(error, NoState)  # another voter may take the call
             reply = ["rejected", "busy" if is_local else error.reason, error.detail]
