@@ -8,6 +8,7 @@ import trio
 import epaxos
 from epaxos.engine.log.fetched import Loss
 from epaxos.engine.log.history import History
+from epaxos.engine.snapshot.backups import Backups
 from epaxos.engine.space import Space
 from epaxos.testing import cluster as open_test_cluster
 from tests.support.cluster import KIB, until
@@ -33,8 +34,13 @@ async def test_short_backup_replaces_no_longer_one_and_silences_no_alarm(autojum
         assert ca.status()["backup_at_s"] and not ir.status()["backup_at_s"]
         with pytest.raises(epaxos.EpaxosError, match="has entries before checkpoint"):
             await ir.backup(tmp_path / "whole")
-        await cluster.stop("VA")
         await ir.backup(tmp_path / "short")
+        with pytest.raises(epaxos.EpaxosError, match="has entries before checkpoint"):
+            await ir.backup(tmp_path / "whole", from_memory=True)  # of a plain log, that is a stale backup
+        choose = Backups._snapshot
+        monkeypatch.setattr(Backups, "_snapshot", lambda backups: (choose(backups)[0], True))  # its state is disputed
+        with pytest.raises(epaxos.EpaxosError, match="with the last writes"):
+            await ir.backup(tmp_path / "short")
 
 
 @pytest.mark.parametrize("cause", ["limit", "snapshot"])
