@@ -35,13 +35,13 @@ async def mark_if_behind(replica: Replica, is_given: IsGiven, saved: str, mark: 
     with trio.move_on_after(replica.dispatcher.timeout_s):
         await replica.dispatcher.await_state()
         here = origin_of(replica.dispatcher.driver, key)
-        if _origin(mark) != here:
+        if origin_in(mark) != here:
             mark = await replica.position(key=key)
-        if _origin(saved) == here:
+        if origin_in(saved) == here:
             entry = await _next_before(replica, is_given, saved, mark, key)
         else:  # its place says nothing here, so only a second search for the end can end the wait for an entry
             entry = await _next_of_all(replica, is_given, saved, key)
-        return mark if entry is not None and _place(entry.position) <= _place(mark) else ""
+        return mark if entry is not None and place_in(entry.position) <= place_in(mark) else ""
     raise Rejected("no_quorum", "this replica has not found the end of the log in time: see `epaxos status`")
 
 
@@ -50,7 +50,7 @@ async def _next_before(
 ) -> LogEntry | None:
     """Return the consumer's next entry, or None if the log has none up to the mark. This asks no peer."""
     entries = replica.log(saved, key=key)
-    while _place(entries.position) < _place(mark):
+    while place_in(entries.position) < place_in(mark):
         if (entry := await entries.poll(_STEP_S)) is not None and is_given(entry.payload):
             return entry
     return None
@@ -63,14 +63,15 @@ async def _next_of_all(replica: Replica, is_given: IsGiven, saved: str, key: byt
     return None
 
 
-def _origin(text: str) -> Origin | None:
+def origin_in(text: str) -> Origin | None:
+    """Return what a position belongs to, or None for the start."""
     if not text:
         return None
     position = Position.parse(text)
     return Origin(position.cluster, position.scope)
 
 
-def _place(text: str) -> int:
+def place_in(text: str) -> int:
     """Return a number that orders the positions of one origin."""
     if not text:
         return 0

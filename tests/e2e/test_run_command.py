@@ -1,5 +1,6 @@
 """From a class to a tested service: `epaxos run`, the fixture, the typed handle, and the example with FastAPI."""
 
+import ast
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli.app import run
 from epaxos.testing.fixtures import serve_object  # noqa: F401  # a fixture
+from tests.e2e.pages import blocks
 
 pytestmark = pytest.mark.e2e
 
@@ -82,6 +84,26 @@ def start(service):
     for each in started:
         each.kill()
         each.communicate()
+
+
+def test_the_worker_of_a_plain_log_on_its_page(repository, service, start, cluster_text, monkeypatch):
+    class Handled(Exception):
+        """Ends the page's endless loop."""
+
+    def handle(payload):
+        raise Handled(payload)
+
+    async def main():
+        names = {"epaxos": epaxos, "saved": "", "handle": handle}
+        await eval(compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+
+    page = blocks(repository / "docs" / "how-to" / "follow-the-log.md")
+    example = next(block.text for block in page if "epaxos.PlainLog" in block.text)
+    (service / "cluster.toml").write_text(cluster_text(1, ports=free_ports(2)))
+    monkeypatch.chdir(service)
+    start("serving", "epaxos", "run", "epaxos:PlainLog", "CA", "--data", "CA")
+    with pytest.raises(Handled, match="paid"):
+        trio.run(main)
 
 
 def test_a_double_submit_draws_one_ticket_and_dev_leaves_nothing(service, start):

@@ -243,6 +243,7 @@ def by_redis(config: Config) -> None:
 def by_worker(config: Config) -> None:
     with epaxos.connect(Tally, config) as tally:
         tally.add(DATA)
+        assert next(epaxos.follow(tally, after="")).arguments == {"name": DATA}
 
 
 def by_peer(config: Config) -> None:
@@ -272,7 +273,7 @@ def test_security_md_has_the_table_of_what_a_listener_sees(tmp_path: Path, monke
         "a native client without `peer_key`": (by_endpoint, "client"),
         "a Redis client": (by_redis, "client"),
     }
-    servers = {WAYS["`replicate(clients=True)`"]: {"`connect`": (by_worker, "client")}}
+    servers = {WAYS["`replicate(clients=True)`"]: {"`connect`, with `follow`": (by_worker, "client")}}
     servers[WAYS["`epaxos replica`"]] = of_the_store
     for number, (serving, programs) in enumerate(servers.items()):
         (folder := tmp_path / str(number)).mkdir()

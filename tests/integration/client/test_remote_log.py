@@ -198,6 +198,37 @@ async def test_appends_and_a_consumer_of_a_key_count_once_through_crashes(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("key", [None, b"k"])
+async def test_follow_false_ends_for_a_consumer_that_is_slower_than_the_writers(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch, key: bytes | None
+) -> None:
+    monkeypatch.setattr(consumer_port, "PAGE_BYTES", 1)
+    monkeypatch.setattr(admin_port, "REQUEST_S", 1)
+    async with sites.worker() as log:
+        for _ in range(3):
+            await log.append(b"old", key=b"k")
+        given = []
+        async for entry in log.log(key=key, follow=False):
+            given.append(entry.payload)
+            assert len(given) < 8
+            await log.append(b"new", key=b"k")
+            await trio.sleep(2)  # the replica closes the idle line
+        assert given[:3] == [b"old"] * 3
+
+
+async def test_reader_from_now_on_that_could_not_begin_skips_nothing(autojump_clock: MockClock, sites: Sites) -> None:
+    async with sites.worker(timeout_s=5) as log:
+        await sites.cluster.stop("VA", "IR")
+        await trio.sleep(5)
+        entries = log.log(log._executed_position())  # as `follow` does
+        await trio.sleep(6)
+        await sites.start("VA", "IR")
+        await log.append(b"one")
+        for _ in range(2):
+            with pytest.raises(Rejected, match="no replica has given its log"):
+                await entries.poll(1)
+
+
 async def test_users_and_their_prefixes_apply(autojump_clock: MockClock, sites: Sites) -> None:
     async with sites.worker(user="shop") as shop, sites.worker(user="audit") as audit, sites.worker() as web:
         await web.append(b"secret", key=b"salary")

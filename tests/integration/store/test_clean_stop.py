@@ -155,8 +155,8 @@ async def test_an_embedded_replica_answers_the_call_of_a_worker(cluster_text, tm
     options = {"data": tmp_path, "clients": True, "log": logging.getLogger("stop")}
     answer, is_applied = object_port._answer, trio.Event()
 
-    async def during_the_stop(handler, args):
-        reply, port = await answer(handler, args), handler.replica.machine.port
+    async def during_the_stop(handler, *args):
+        reply, port = await answer(handler, *args), handler.replica.machine.port
         if len(reply) > size:
             is_applied.set()
             while port.handler is not None:  # noqa: ASYNC110
