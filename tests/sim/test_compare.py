@@ -185,10 +185,3 @@ def test_classic_and_scheduled_epaxos_are_named_wherever_they_ran() -> None:
         " ".join(filter(lambda part: isinstance(part, str), section(result))),
     ):
         assert "scheduled EPaxos is fastest" in said and "classic EPaxos takes" in said and "epaxos, scheduled" in said
-
-
-@pytest.mark.parametrize("sites", ["CA,VA,IR", "CA,VA,IR,OR,JP"])
-def test_no_measured_command_waits_for_the_first_choice_of_a_fixed_quorum(sites: str) -> None:
-    words = f"compare --backend virtual --sites {sites} --leaders none --conflicts 2 --seconds 10 --rate 2 --json"
-    (cell,) = json.loads(CliRunner().invoke(bench, words).stdout)["cells"]
-    assert cell["pooled_cdf_us"][-1] < 330_000, "the end of an epoch takes about three round trips"

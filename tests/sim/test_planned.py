@@ -224,6 +224,23 @@ def test_compare_places_the_voters_anew_for_each_load_and_for_a_named_leader():
     assert (cell["leader"], cell["voters"]) == ("IR", ["CA", "VA", "IR"])
 
 
+@pytest.mark.parametrize(
+    ("words", "has_one"),
+    [("", True), ("--local-reads --reads 50", True), ("--replicas 3", True), ("--protocols classic", False)],
+)
+def test_the_load_begins_once_epaxos_has_the_fixed_quorum_that_it_wants(words, has_one, monkeypatch):
+    at_first_command = []
+    submit = virtual_cell._submit
+
+    def watched(bench, *arguments):
+        at_first_command.extend(bool(node.engine.protocol.status().get("core")) for node in bench.nodes)
+        return submit(bench, *arguments)
+
+    monkeypatch.setattr(virtual_cell, "_submit", watched)
+    compare(f"--protocols epaxos --clients 1 --rate 1 --seconds 1 {words}")
+    assert set(at_first_command) == {has_one}
+
+
 def test_naming_the_default_voters_changes_no_figure():
     words = "--sites CA,VA,IR --leaders VA --local-reads VA --reads 90 --conflicts 25 --clients 2 --seconds 1"
     default, named = (compare(f"{words} {more}")["cells"] for more in ("", "--replicas 3"))
