@@ -163,6 +163,23 @@ async def test_consumer_moves_on_from_a_failed_replica(
         assert await payloads(log.log(raised.value.first), 2) == [b"one", b"two"]
 
 
+async def test_consumer_reads_what_its_near_replica_lacks_at_another(autojump_clock: MockClock, sites: Sites) -> None:
+    config = sites.cluster.config
+    await sites.cluster.replicas["VA"].append(b"old", key=b"k")
+    await sites.cluster.stop("CA")
+    sites.cluster.files["CA"] = replace(config, limits=replace(config.limits, log_bytes=0))
+    await sites.start("CA")
+    near = sites.cluster.replicas["CA"]
+    for _ in range(3):
+        await near.append(b"new", key=b"k")
+        await near.snapshot(fresh=True)
+        await trio.sleep(3)
+    with pytest.raises(LogTruncated):
+        await anext(near.log(key=b"k"))
+    async with sites.worker() as log:
+        assert await payloads(log.log(key=b"k"), 2) == [b"old", b"new"]
+
+
 async def test_outage_raises_rejected_and_the_iterator_goes_on(autojump_clock: MockClock, sites: Sites) -> None:
     async with sites.worker(timeout_s=10) as log:
         entries = log.log(key=b"k")

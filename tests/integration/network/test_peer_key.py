@@ -19,6 +19,7 @@ from epaxos.client.route import NotYet
 from epaxos.config import Address, Config
 from epaxos.config.security import Secret, TlsConfig
 from epaxos.kv.machine import Kv
+from epaxos.kv.server.gateway import LOGIN_S
 from epaxos.security.certificates import _shake_hands, certificates_of
 from epaxos.security.peer_key import derived
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
@@ -161,6 +162,22 @@ async def test_client_with_the_key_sends_plain_text_only_if_its_file_says_so(
             with pytest.raises(Rejected, match=r"--set tls\.clients=off"):
                 await kv._route.ask(("SET", "key", 1))
         async with ports.client(replace(keyless, peer_key=KEY, tls=TlsConfig(clients="off"))) as kv:
+            assert await kv.get("key") is None
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("clients", [None, "optional"])
+async def test_silent_strangers_keep_no_client_out(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, clients: str
+) -> None:
+    ports = Ports(monkeypatch)
+    config = replace(make_config(1), peer_key=KEY, password=PASSWORD)
+    config = replace(config, limits=replace(config.limits, connections=8))
+    async with serving(config if clients is None else secured(config, tmp_path, clients=clients)):
+        for _ in range(8):
+            await ports.connect(config.replica("CA").client)
+        await trio.sleep(LOGIN_S + 2)
+        async with ports.client(config, retry_ms=0) as kv:
             assert await kv.get("key") is None
 
 
