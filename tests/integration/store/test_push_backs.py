@@ -8,11 +8,15 @@ import trio
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.intake import CLIENTS_WAIT_PERCENT
 from epaxos.engine.submission import Backlog, too_new
+from epaxos.kv.machine import Kv
+from epaxos.kv.parse.commands import plan
 from epaxos.membership.changes import Job
 from epaxos.membership.plan import Plan
 from epaxos.net.endpoint import DRAIN_S
 from tests.support.fake_replica import request
 from tests.support.gateway import Site, ask, receive_rest, settled, words
+from tests.support.kv import LIMITS
+from tests.support.kv_allowed import run
 from tests.support.silence import world
 
 __all__ = ["world"]  # the fixture
@@ -215,6 +219,15 @@ async def test_a_push_back_restores_the_expiry_time_of_its_key(autojump_clock, w
     await trio.sleep(2)
     assert sum(world.cluster.replicas["IR"].status()["commands"].values()) == 2, "the job was popped and pushed back"
     assert await ask(client, "pexpiretime jobs") == b":99999999999999\r\n"
+
+
+async def test_a_pop_does_not_inherit_the_expiry_time_of_an_earlier_list_in_its_batch():
+    kv = Kv()
+    pop = plan([b"blpop", b"jobs", b"0"], LIMITS).first
+    run(kv, "rpush jobs old", "expire jobs 5", pop)
+    assert kv.notifications.popped == {b"jobs": 5_001}
+    run(kv, "rpush jobs old", "expire jobs 5", pop, "rpush jobs new", pop)
+    assert kv.notifications.popped == {}
 
 
 @pytest.mark.parametrize(("is_replaced", "is_too_new"), [(True, False), (False, True)])
