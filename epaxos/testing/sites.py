@@ -36,7 +36,7 @@ _LOOK_S = 0.01
 
 
 @overload
-def cluster[T: Replicated](  # type: ignore[overload-overlap]  # no class is of both kinds
+def cluster[T: Replicated](
     machine: Callable[[], T],
     *,
     sites: Iterable[str] = ...,
@@ -200,6 +200,7 @@ class _Sites(VirtualCluster[StateMachine]):
             if is_object
             else open_replica(self.config, place, make, **options)
         )
+        opened: Any
         async with site._opening() as opened:
             self.opened[place] = site, opened
             try:
