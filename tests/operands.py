@@ -15,13 +15,13 @@ import copy
 import importlib
 import sys
 from collections.abc import Callable, Iterator
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType
 from typing import Final, NamedTuple, TypeVar
 
 import pytest
 
 from tests.levels import ROOT
+from tests.rewriting import rewrite_imports
 
 PACKAGE: Final = "epaxos.protocols.epaxos"
 SEEDS: Final = 70
@@ -102,22 +102,7 @@ def _has_no_effect(node: ast.expr) -> bool:
 
 def watch_package(operands: Operands) -> None:
     """Import every module of `PACKAGE` with its operands watched. Nothing may have imported it before."""
-
-    class Loader(SourceFileLoader):
-        def exec_module(self, module: object) -> None:
-            vars(module)["_watch"] = operands.watch
-            exec(operands.compile(self.get_data(self.path), self.path), vars(module))
-
-    class Finder:
-        @staticmethod
-        def find_spec(name: str, path: list[str] | None, target: object = None) -> ModuleSpec | None:
-            spec = PathFinder.find_spec(name, path) if name.startswith(PACKAGE) else None
-            if spec is not None:
-                spec.loader = Loader(name, str(spec.origin))
-            return spec
-
-    assert PACKAGE not in sys.modules
-    sys.meta_path.insert(0, Finder)
+    rewrite_imports(PACKAGE, operands.compile, {"_watch": operands.watch})
     for path in sorted(ROOT.joinpath(*PACKAGE.split(".")).rglob("[!_]*.py")):
         importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
 

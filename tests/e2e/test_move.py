@@ -279,6 +279,20 @@ async def test_an_import_fails_if_its_source_changes_or_dies(
 
 
 @pytest.mark.trio
+async def test_values_arrive_on_both_sides_of_the_sizes_that_choose_their_way(
+    source: redis.Redis, store: redis.Redis, tmp_path: Path
+) -> None:
+    strings = {b"string %d" % size: bytes(size) for size in (2_047, 2_048, 2_049)}
+    source.mset(strings)
+    for count in range(1, 12):
+        for number in range(count):
+            source.xadd(f"stream {count}", {"number": number})
+    assert await run_here(source, tmp_path) == 0
+    assert store.mget(list(strings)) == list(strings.values())
+    assert all(store.xrange(key) == source.xrange(key) for key in source.keys("stream *"))
+
+
+@pytest.mark.trio
 async def test_streams_share_their_round_trips(
     source: redis.Redis, store: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

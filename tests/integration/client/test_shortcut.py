@@ -135,6 +135,11 @@ def test_a_read_without_a_plain_reply_goes_the_usual_way(
     assert asked.wait(WITHIN_S) and sorted(server.gets) == [MAIN, MAIN, SHORTCUT]
 
 
+def test_a_long_command_goes_the_usual_way(server: Server, get: Callable[[str], object]) -> None:
+    assert get("k") == get("k" * 5_000) == b"old"
+    assert server.gets == [SHORTCUT, MAIN]
+
+
 def test_an_error_reaches_the_caller(server: Server, get: Callable[[str], object]) -> None:
     server.before = lambda connection, words: b"-WRONGTYPE a list\r\n" if words[0] == b"GET" else None
     with pytest.raises(epaxos.ResponseError, match="WRONGTYPE"):

@@ -204,10 +204,11 @@ async def test_a_connection_that_has_ended_wakes_the_loop_no_more(pair) -> None:
             assert trio.current_time() >= before_s + 0.05, "something woke it"
 
 
+@pytest.mark.parametrize(("step", "order"), [(1, "1c 1a 2c 2b"), (3, "1c 1a 1b")])
 async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(
-    pair, monkeypatch: pytest.MonkeyPatch
+    pair, monkeypatch: pytest.MonkeyPatch, step: int, order: str
 ) -> None:
-    monkeypatch.setattr("epaxos.net.loop.BACKLOG_STEP", 1)
+    monkeypatch.setattr("epaxos.net.loop.BACKLOG_STEP", step)
     asked: list[str] = []
     turns: list[int] = []
     done = trio.Event()
@@ -220,7 +221,7 @@ async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(
         def outgoing(self) -> bytes:
             if turns:
                 asked.append(f"{len(turns)}{self.name}")
-                if len(asked) == 4:
+                if len(asked) == len(order.split()):
                     done.set()
             return b""
 
@@ -244,7 +245,7 @@ async def test_what_is_not_urgent_waits_for_the_rest_and_goes_a_few_at_a_time(
         carried.append(loop)
         loop.wake()
         await done.wait()
-    assert asked == ["1c", "1a", "2c", "2b"]
+    assert asked == order.split()
 
 
 class Dozing(Echo):
