@@ -33,7 +33,9 @@ class Till(Shop, converters={Money: (lambda money: money.cents, Money)}):
 
 
 class TextTill(Till, converters={Money: (lambda money: str(money.cents), lambda stored: Money(int(stored)))}):
-    pass
+    """It has the release of `Till`, as if a library had brought the other converter."""
+
+    __qualname__ = "Till"
 
 
 def failure_at(sites, name):

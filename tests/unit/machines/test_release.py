@@ -101,6 +101,11 @@ def test_release_differs_for_another_class_of_the_module_and_without_assertions(
     assert len({first.hash, other.hash, optimized.hash}) == 3
 
 
+def test_differences_name_no_module_beside_another_python(first):
+    other = Release("other", dict.fromkeys(first.digests, "3.99"))
+    assert first.differences(other) == "the version of Python"
+
+
 @pytest.mark.parametrize("form", [as_archive, as_bytecode])
 def test_release_sees_an_edit_without_plain_files(tmp_path, form):
     one, same = (run(form(written(tmp_path / name)))[0] for name in ("one", "same"))
