@@ -16,6 +16,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
+from typing import Final, cast
 
 import trio
 
@@ -31,6 +32,7 @@ from epaxos.replica import Replica
 from epaxos.runtime import system, threads
 from epaxos.runtime.long_calls import reporting
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.shell.deploys.handover import Handover
 from epaxos.shell.deploys.other_code import await_remedy, refusal, vote_despite
 from epaxos.shell.driver import Driver
 from epaxos.shell.incarnation import Incarnation, Setup
@@ -41,6 +43,9 @@ Machine = StateMachine | BatchMachine
 Server = Callable[[LiveConfig, Driver, Sequence[trio.SocketListener]], Awaitable[None]]
 """A function that serves the client port of one incarnation."""
 Step = Callable[[], Awaitable[None]]
+
+SAVE_MAX_S: Final = 30.0
+"""The longest time for which a stop waits for the snapshot of a program's own machine."""
 
 
 class Process:
@@ -91,6 +96,8 @@ class Node:
         self._load_ms = 0
         """The longest time that an incarnation has taken to load."""
         self._replica: Replica | None = None
+        self._handover: Handover | None = None
+        """For a program's own machine with `save`: takes the snapshots that a stop or an edited peer needs."""
         self._has_begun = trio.Event()
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The incarnation that takes clients, with the nursery of its ports."""
@@ -115,6 +122,7 @@ class Node:
             try:
                 async with bare_nursery() as nursery:
                     nursery.start_soon(self._live)
+                    nursery.start_soon(self._hand_over)
                     try:
                         yield
                     finally:
@@ -154,6 +162,11 @@ class Node:
             self._guests.remove(guest)
             await guest.cancel()
 
+    async def _hand_over(self) -> None:
+        await self._has_begun.wait()
+        if self._handover is not None:
+            await self._handover.run()
+
     # -- the stop
 
     async def stop(self, *, drain: Step | None = None, save: Step | None = None) -> None:
@@ -178,6 +191,8 @@ class Node:
         # 3. Leave nothing behind that the next start or a peer would have to wait for.
         if save is not None:
             await save()
+        if self._handover is not None:
+            await self._handover.stop()
         if self._serving is not None:
             await give_up_leases(self._serving[0])
         # 4. Vote until the peers have settled the pops that are under way.
@@ -249,16 +264,17 @@ class Node:
             self._start_over(None)
             return is_used
         except OtherCode as error:
-            if not self._has_factory:
-                raise
+            is_used = incarnation.has_used_machine
+            if is_used and not self._has_factory:
+                raise refusal(error, is_alone=True) from None  # it cannot load the snapshot of a peer
             other_code = copy.copy(error)  # without the traceback, which holds the state
-            other_code.machine = machine if incarnation.joining.read_replica else None  # type: ignore[assignment]
+            other_code.machine = cast(StateMachine, machine) if is_used and incarnation.joining.read_replica else None
             self._start_over(other_code)
             self._load_ms = max(self._load_ms, error.load_ms)
             if self._replica is not None:
                 self._replica.dispatcher.last_machine = other_code.machine
             self._log.event("other_code", f"it needs the snapshot of a peer: {error.finding}")
-            return True
+            return self._has_factory
         except ChangedByRead as error:
             self._start_over(None)
             self._log.event(error.event, f"{error}. The replica loads its state again")
@@ -283,6 +299,10 @@ class Node:
                 nursery.start_soon(self._server, self.live, driver, incarnation.listen())
             self._process.loaded()
             with self._subject.showing(Replica(driver)):
+                if self._other_code is not None and not driver.membership.roster.others():
+                    raise refusal(self._other_code, is_alone=True)
+                if self._other_code is not None and not self._has_factory:  # the only machine must stay new
+                    await await_remedy(driver, self._other_code)
                 await incarnation.await_clients()
                 try:
                     self._attach(driver, nursery)
@@ -295,12 +315,12 @@ class Node:
     def _attach(self, driver: Driver, nursery: trio.Nursery) -> None:
         """Give an incarnation the program's calls and ports."""
         other_code = self._other_code
-        if other_code is not None and not driver.membership.roster.others():
-            raise refusal(other_code, is_alone=True)
         self._load_ms = max(self._load_ms, driver.load_ms)
         driver.announce(load_ms=self._load_ms)
         if self._replica is None:
             self._replica = Replica(driver, self)
+            if driver.hosted is not None and driver.hosted.release is not None:
+                self._handover = Handover(self._replica, SAVE_MAX_S)
             self._has_begun.set()
         if self._has_factory:
             self._replica._attach(driver)

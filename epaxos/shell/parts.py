@@ -17,6 +17,7 @@ import trio
 from epaxos.backup.export import Exports
 from epaxos.config import Config
 from epaxos.config.limits import FRAME_BYTES_MAX
+from epaxos.engine.apply.releases import RELEASES
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.core import Engine
@@ -123,6 +124,7 @@ class Parts(abc.ABC):
         "next_report",
         "next_stop",
         "hosted",
+        "holds_writes",
         "hosts",
         "scratch",
         "readers",
@@ -163,6 +165,8 @@ class Parts(abc.ABC):
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None
         """The adapter through which the engine runs a program's own machine."""
+        self.holds_writes = False
+        """True while a write of a program's own machine would come after the last snapshot. See `stop.py`."""
         self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
@@ -425,7 +429,7 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
 
 def _rollback_check(hello: Hello, roster: Roster, mounted: Mounted, machine: object) -> RollbackCheck:
     """Build the check that detects a disk which has lost synced data, from the records of the mounted volume."""
-    marks = INCARNATIONS, IS_PLAIN_LOG, RETAINS_ALL  # a start writes these before it has met a peer
+    marks = INCARNATIONS, IS_PLAIN_LOG, RETAINS_ALL, RELEASES  # a start writes these before it has met a peer
     return RollbackCheck(
         hello=hello,
         names=mounted.owner.members if hello.is_initial_member else (),

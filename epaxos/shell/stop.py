@@ -10,7 +10,8 @@ IR exit. The pop executes after their restart, when its worker has long gone, an
    An element in an unsent reply counts too. If its client does not read, the peer disconnects it, and pushes it back.
 
 The peer with the pops decides, so the rule assumes nothing about which of two stops is heard first. A dead peer has no
-link, and an older release relies on nobody. Replicated objects hold their calls back by the same `is_closing`.
+link, and an older release relies on nobody. Replicated objects hold their calls back by the same `is_closing`, and
+so does a machine with `save`: its next release could not replay a write that has missed the last snapshot.
 """
 
 from __future__ import annotations
@@ -43,11 +44,13 @@ def is_closing(driver: Driver) -> bool:
 
 
 async def follow_stops(driver: Driver) -> None:
-    """Hold the pops back while the cluster is closing, and report on which voters they rely. Runs until cancelled."""
+    """Hold pops and writes back while the cluster is closing, and report on which voters the pops rely. Never ends."""
     front_ends = driver.front_ends
+    has_release = driver.hosted is not None and driver.hosted.release is not None
     while True:
         closing = is_closing(driver)
         front_ends.hold_pops(closing)
+        driver.holds_writes = has_release and closing and not driver.engine.is_cut_off
         needs_all = closing and front_ends.holds_elements
         voters = driver.membership.roster.others() if front_ends else ()
         driver.announce(relies_on=tuple(each.name for each in voters if needs_all or not each.report.is_stopping))

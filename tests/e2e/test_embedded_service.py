@@ -175,7 +175,7 @@ async def test_the_next_statement_has_each_payment_under_traffic_at_all_sites(se
 
 
 @pytest.mark.trio
-async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_the_start(service, folder):
+async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_rewrites_no_payment(service, folder):
     # On a slow machine a periodic checkpoint would come first, and leave nothing to replay, or stop CA as diverged.
     program = folder / "payments.py"
     never = "from epaxos.engine.snapshot.comparisons import Comparisons\nComparisons.interval_us = lambda *_: 1 << 62\n"
@@ -187,11 +187,8 @@ async def test_a_forgotten_version_fails_the_test_of_the_deploy_and_the_start(se
     program.write_text(program.read_text().replace("    return amount\n", "    return amount - 1\n"))
     assert b"machine_version" in (await service.check()).stderr
     await service.kill("CA")
-    service.monkeypatch.setenv("SITE", "CA")
-    words = [sys.executable, "-m", "uvicorn", "service:app", "--port", str(service.ports["CA"])]
-    with trio.fail_after(WITHIN_S):
-        ended = await trio.run_process(words, cwd=folder, capture_stderr=True, check=False)
-    assert ended.returncode == 1 and b"Ledger.apply gives other results" in ended.stderr
+    await service.start("CA")  # from the snapshot of a peer
+    await service.all_state("alice", [100])
 
 
 @pytest.mark.trio

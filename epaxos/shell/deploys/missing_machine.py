@@ -57,7 +57,7 @@ async def claim(
         return mounted, StandIn()
     if (stored, name) == (MACHINE_PLAIN_LOG, MACHINE_UNNAMED):
         is_whole = store.get(CUT) is None
-        replays_all = is_whole and (ignore_snapshot or not _has_executed_after(store, 0))
+        replays_all = is_whole and (ignore_snapshot or not any(scan_keys(store, scc_key(APPLIED, 1), APPLIED_END)))
         if not (replays_all or _has_saved_state(store)):
             where = mounted.scratch or mounted.owner.replica
             raise StorageError(f"{where}: {_PLAIN}, {_REPLAY if is_whole else _COMPACTED}")
@@ -99,11 +99,12 @@ def _was_plain_log(mounted: Mounted) -> bool:
         manifest = Snapshots(store, 0).manifest
         if manifest is None or not manifest.commands or mounted.owner.joined or store.get(CUT) is not None:
             return False
-        records = ExecutedLog(store, lambda *_: None, 1).records(1)
-        has_results = any(any((*notes.checksums, *notes.older_checksums)) for _, notes in records)
-        return not (has_results or _has_executed_after(store, manifest.positions[-1].sccs))
+        executed = ExecutedLog(store, lambda *_: None, 1)
+        has_results = any(any((*notes.checksums, *notes.older_checksums)) for _, notes in executed.records(1))
+        # A clean stop may leave barriers after its snapshot. Each is one void command.
+        has_only_barriers = all(
+            not notes.batch_replies and sum(scc >= first for scc, _ in voids) == sum(map(len, sccs))
+            for (first, sccs, voids), notes in executed.records(manifest.positions[-1].sccs + 1)
+        )
+        return has_only_barriers and not has_results
     return False
-
-
-def _has_executed_after(store: LiveStore, scc: int) -> bool:
-    return any(True for _ in scan_keys(store, scc_key(APPLIED, scc + 1), APPLIED_END))

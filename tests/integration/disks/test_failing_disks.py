@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
+from epaxos.shell.node import SAVE_MAX_S
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import History, Outcomes, caught_up, come_near, linked, quiet, tasks
@@ -89,8 +90,8 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: Mock
             nursery.start_soon(outcomes.propose, cluster.replicas["CA"], b"%d" % number)
         await trio.sleep(0.030)
         cluster.disks["CA"].stick()
-        await cluster.stop("CA")
-    assert not outcomes.replies
+        with trio.fail_after(SAVE_MAX_S):  # it gives up its last snapshot sooner
+            await cluster.stop("CA")
     cluster.disks["CA"].release()
     await cluster.start("CA")
     await outcomes.propose(cluster.replicas["CA"], b"later")

@@ -90,6 +90,7 @@ def test_people_are_shown_a_table(written: Path, capsys: Capture) -> None:
     assert shown.err == ""
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 def test_the_last_epoch_is_described(cluster_text: ClusterText, tmp_path: Path, capsys: Capture) -> None:
     config = Config.parse(cluster_text(1, ports=free_ports(2)))
     with epaxos.open_replica(config, "CA", History, data=tmp_path) as replica:

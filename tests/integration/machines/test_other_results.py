@@ -89,6 +89,7 @@ async def test_start_refuses_other_results_until_that_change_is_intended(autojum
         assert not await refusal(cluster, nine, "CA") and len(cluster.events("CA", "code_differs")) == 1
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_token_works_for_results_that_differ_at_each_start(autojump_clock, cluster_text, monkeypatch):
     async with running(small(cluster_text(1)), machine := booking(Ledger, itertools.count())) as cluster:
         await pay(cluster)
@@ -96,6 +97,7 @@ async def test_token_works_for_results_that_differ_at_each_start(autojump_clock,
         assert not await refusal(cluster, machine, "CA")
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_start_accepts_a_result_in_another_order(autojump_clock, cluster_text):
     class Chatty(Ledger):
         def apply(self, command):
@@ -110,6 +112,7 @@ async def test_start_accepts_a_result_in_another_order(autojump_clock, cluster_t
         assert not await refusal(cluster, Chatty, "CA") and list(cluster.machines["CA"].balances) == ["ann", "zoe"]
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_start_accepts_a_pickle_of_a_loaded_state(autojump_clock, cluster_text):
     class Pickles(Ledger):
         def apply(self, command):
@@ -176,8 +179,9 @@ async def test_voter_that_returns_ends_the_doubt(autojump_clock, cluster_text):
         assert "is not that of" in str(cluster.failures.pop("VA")) and await pay(cluster) == b"20"
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_reset_voids_the_results_of_the_discarded_state(autojump_clock, cluster_text):
-    async with running(small(cluster_text(3)), Ledger) as cluster:
+    async with running(small(cluster_text(3)), ten := booking(Ledger, itertools.repeat(10))) as cluster:
         await cluster.replicas["CA"].snapshot(fresh=True)
         await trio.sleep(1)
         cluster.machines["VA"].balances["ann"] = 1
@@ -186,7 +190,7 @@ async def test_reset_voids_the_results_of_the_discarded_state(autojump_clock, cl
         reset(cluster, "VA")
         await cluster.start("VA")
         await cluster.ended("VA")  # with a fetched snapshot, from before that command
-        assert isinstance(cluster.failures.pop("VA"), epaxos.StateFetched) and not await refusal(cluster, Ledger, "VA")
+        assert isinstance(cluster.failures.pop("VA"), epaxos.StateFetched) and not await refusal(cluster, ten, "VA")
         assert await pay(cluster, "VA") == b"20" and cluster.events("VA", "code_differs")
         assert await refusal(cluster, booking(Ledger, itertools.repeat(9)), "VA"), "only one replay goes unchecked"
 
@@ -266,6 +270,7 @@ async def balance(config, machine):
 
 
 @pytest.mark.parametrize(("machine", "source"), [(Unsaved, "backup"), (Ledger, "backup"), (Ledger, "recover")])
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_restore_refuses_other_results_and_previous_code_starts(configure, machine, source):
     config, first = await restored(configure(1), machine, source)
     with pytest.raises(epaxos.MachineError, match=f"other results .*{first}"):

@@ -311,6 +311,7 @@ async def test_switch_of_an_unused_cluster_awaits_a_running_voter_whose_dial_bac
 
 @pytest.mark.trio
 @pytest.mark.parametrize(("n", "is_cut"), [(1, False), (3, False), (3, True)])
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_switch_awaits_a_read_replica_of_any_voter(autojump_clock, cluster_text, n, is_cut):
     """The voter that restarts last hears of the read replica a second late, or only through the other voters."""
     async with running(small(cluster_text(n)), Released) as cluster:

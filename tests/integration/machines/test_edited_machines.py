@@ -1,0 +1,246 @@
+"""A machine with `save` is edited without a version. It answers `OK`, so no result shows the edit."""
+
+import json
+import random
+import re
+
+import pytest
+import trio
+
+import epaxos
+from tests.support.cluster import running, small, until
+
+pytestmark = [pytest.mark.trio, pytest.mark.quick]
+
+
+class Bank(epaxos.VersionedMachine):
+    """A command is the name of a payment of 100."""
+
+    fee = 2
+
+    def __init__(self):
+        self.paid = {}
+
+    def apply(self, command):
+        if command == b"?":
+            return json.dumps(self.paid).encode()
+        self.paid[command.decode()] = 100 - self.fee
+        return b"OK"
+
+    def save(self):
+        return [json.dumps(self.paid, sort_keys=True).encode()]
+
+    def load(self, chunks):
+        self.paid = json.loads(b"".join(chunks))
+
+
+class Greedy(Bank):
+    fee = 9
+
+
+class Tidied(Bank):
+    """Another release with the same behaviour."""
+
+
+class Second(Bank):
+    machine_version = 2
+
+    @property
+    def fee(self):
+        return 9 if self.version_in_force >= 2 else 2
+
+
+async def pay(cluster, payment, name="CA"):
+    return await cluster.replicas[name].propose(payment.encode(), writes=[payment.encode()])
+
+
+async def paid(cluster, name="CA"):
+    return json.loads(await cluster.replicas[name].read(b"?", retry_s=30))
+
+
+async def start(cluster, machine, *names, **options):
+    """Start replicas, and return the error with which the first one refuses, or an empty text."""
+    cluster._make = machine
+    for name in names:
+        cluster.launch(name, **options)
+    await until(lambda: all(name in cluster.replicas or name in cluster.failures for name in names))
+    await trio.sleep(1)
+    refused = str(cluster.failures.get(names[0], ""))
+    cluster.failures.clear()
+    return refused
+
+
+async def crash(cluster, *names):
+    await trio.sleep(0.5)  # the applied records are written
+    await cluster.stop(*names, cancel=True)
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_edit_after_a_clean_stop_keeps_the_payments(autojump_clock, cluster_text, voters):
+    async with running(small(cluster_text(voters)), Bank) as cluster:
+        async with cluster.replicas["CA"].session() as session:
+            await session.propose(b"a", writes=[b"a"], number=1)
+        await cluster.stop()
+        assert not await start(cluster, Greedy, *cluster.config.names)
+        await pay(cluster, "b")
+        assert await paid(cluster) == {"a": 98, "b": 91}
+        assert not cluster.events("CA", "other_code")
+
+
+async def test_stop_takes_no_snapshot_after_mere_queries_and_a_crash_then_refuses_nothing(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        for machine in Tidied, Bank:
+            await cluster.stop()
+            assert not await start(cluster, machine, "CA")
+            assert await paid(cluster) == {"a": 98}
+            assert cluster.replicas["CA"].status()["checkpoints"]["executed"] == 1
+        await cluster.replicas["CA"].barrier()
+        await crash(cluster)
+        assert not await start(cluster, Greedy, "CA")
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_edit_after_a_crash_of_all_is_refused_and_the_old_release_loses_nothing(
+    autojump_clock, cluster_text, voters
+):
+    async with running(small(cluster_text(voters)), Bank) as cluster:
+        names = cluster.config.names
+        await pay(cluster, "a")
+        await crash(cluster)
+        cluster._make = Greedy
+        for name in names:
+            cluster.launch(name)
+        await trio.sleep(60)
+        refused = str(cluster.failures["CA"])
+        assert "differs in the name of the class" in refused and "EPAXOS_RERUN=" in refused
+        assert not cluster.replicas
+        await cluster.stop()
+        cluster.failures.clear()
+        assert not await start(cluster, Bank, *names)
+        assert await paid(cluster) == {"a": 98}
+
+
+async def test_token_admits_one_edit_even_with_other_results(autojump_clock, cluster_text, monkeypatch):
+    class Louder(Greedy):
+        def apply(self, command):
+            return super().apply(command).replace(b"OK", b"DONE")
+
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        await crash(cluster)
+        monkeypatch.setenv(*re.search("`(EPAXOS_RERUN)=(.+)`", await start(cluster, Louder, "CA")).groups())
+        assert not await start(cluster, Louder, "CA")
+        assert await paid(cluster) == {"a": 91}
+        await crash(cluster)
+        assert "another release" in await start(cluster, Tidied, "CA")
+        monkeypatch.delenv("EPAXOS_RERUN")
+        assert not await start(cluster, Louder, "CA")
+
+
+async def test_write_that_was_acknowledged_just_before_a_crash_is_not_rewritten(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        image = cluster.disks["CA"].image()  # the applied record is still to come
+        await cluster.stop(cancel=True)
+        cluster.disks["CA"] = image
+        for _ in range(2):
+            assert "another release" in await start(cluster, Greedy, "CA")
+        assert not await start(cluster, Bank, "CA")
+        assert await paid(cluster) == {"a": 98}
+
+
+@pytest.mark.parametrize("has_factory", [False, True])
+async def test_edited_replica_starts_from_the_snapshot_of_a_peer(autojump_clock, cluster_text, has_factory):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        await pay(cluster, "a")
+        await trio.sleep(1)
+        cluster.disks["IR"].stick()  # its snapshot of the next checkpoint stays unfinished
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await cluster.stop("IR", cancel=True)
+        cluster.disks["IR"].release()
+        await pay(cluster, "b")
+        if has_factory:
+            cluster._machine_for = lambda name: Greedy
+        assert not await start(cluster, Greedy, "IR")
+        assert (await paid(cluster, "IR"))["a"] == 98
+        assert cluster.events("IR", "other_code")
+
+
+async def test_fetched_snapshot_follows_the_last_write_of_the_other_release(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        cluster.machines["IR"].save = lambda: 1 / 0
+        await pay(cluster, "a")
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await pay(cluster, "b")
+        await crash(cluster, "IR")
+        assert not await start(cluster, Greedy, "IR")
+        assert await paid(cluster, "IR") == {"a": 98, "b": 98}
+
+
+async def test_other_machine_version_replays_and_hides_no_later_edit_of_the_first(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        await pay(cluster, "a")
+        for machine in Second, Bank, Second, Greedy:
+            assert not cluster.events("IR", "other_code")
+            await crash(cluster, "IR")
+            assert not await start(cluster, machine, "IR")
+            assert await paid(cluster, "IR") == {"a": 98}
+
+
+@pytest.mark.parametrize("way", ["ignore_snapshot", "older log"])
+async def test_any_release_replays_on_request_and_without_a_record(autojump_clock, cluster_text, monkeypatch, way):
+    if way == "older log":
+        monkeypatch.setattr("epaxos.engine.apply.releases.Releases.begin", lambda self, first_scc: {})
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        await crash(cluster)
+        monkeypatch.undo()
+        assert not await start(cluster, Tidied, "CA", ignore_snapshot=way == "ignore_snapshot")
+        assert await paid(cluster) == {"a": 98}
+
+
+async def keep_paying(cluster, name, acknowledged):
+    for number in range(10**6):
+        if name in cluster.replicas:
+            try:
+                await pay(cluster, f"{name}{number}", name)
+                acknowledged.add(f"{name}{number}")
+            except epaxos.Rejected, epaxos.Unknown:
+                pass
+        await trio.sleep(0.05)
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_clean_stops_under_load_leave_no_write_to_the_next_release(autojump_clock, cluster_text, seed):
+    """Only IR has callers, and it stops last: after that, no majority could save their writes."""
+    rng, acknowledged = random.Random(seed), set()
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        for one, other in ("CA", "VA"), ("CA", "IR"), ("VA", "IR"):
+            cluster.network.delay(one, other, us=rng.randrange(40_000))
+            cluster.network.delay(other, one, us=rng.randrange(40_000))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_paying, cluster, "IR", acknowledged)
+            for name in "CA", "VA":
+                await trio.sleep(rng.uniform(0.5, 1))
+                await cluster.stop(name)
+            nursery.cancel_scope.cancel()
+        await cluster.stop("IR")
+        assert not await start(cluster, Greedy, "VA", "IR")
+        found = await paid(cluster, "IR")
+        assert acknowledged and {found[each] for each in acknowledged} == {98}
+
+
+async def test_rolling_deploy_of_a_harmless_edit_under_load_needs_no_step(autojump_clock, cluster_text):
+    acknowledged = set()
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        async with trio.open_nursery() as nursery:
+            for name in cluster.config.names:
+                nursery.start_soon(keep_paying, cluster, name, acknowledged)
+            for name in cluster.config.names:
+                await trio.sleep(1)
+                await cluster.stop(name)
+                assert not await start(cluster, Tidied, name)
+            nursery.cancel_scope.cancel()
+        for name in cluster.config.names:
+            assert (await paid(cluster, name)).keys() >= acknowledged
