@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.engine.apply.releases import RUNS_MAX
 from tests.support.cluster import running, small, until
 
 pytestmark = [pytest.mark.trio, pytest.mark.quick]
@@ -198,6 +199,16 @@ async def test_any_release_replays_on_request_and_without_a_record(autojump_cloc
         monkeypatch.undo()
         assert not await start(cluster, Tidied, "CA", ignore_snapshot=way == "ignore_snapshot")
         assert await paid(cluster) == {"a": 98}
+
+
+async def test_rule_holds_after_more_deploys_than_the_record_keeps(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        for number in range(RUNS_MAX + 2):
+            await cluster.stop()
+            assert not await start(cluster, (Tidied, Bank)[number % 2], "CA")
+            await pay(cluster, str(number))
+        await crash(cluster)
+        assert "another release" in await start(cluster, Tidied, "CA")
 
 
 async def keep_paying(cluster, name, acknowledged):
