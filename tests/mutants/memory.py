@@ -121,12 +121,22 @@ _ROWS: Final = {
         engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
     "many-retried-batches": (
-        (_BATCHING + "headroom", "any(self._in_flight.open[RETRIED:]) or ", ""),
+        (_BATCHING + "retries", "any(self._in_flight.open[RETRIED:]) or ", ""),
         engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
     "a-retry-waits-for-no-first-try": (
-        (_BATCHING + "headroom", " or any(name in batches for name in self._earlier)", ""),
+        (_BATCHING + "retries", "if not batches[name].read]", "if False]"),
         engine.test_a_burst_of_endless_scripts_shares_one_retried_batch,
+    ),
+    "a-retry-waits-for-one-round": (
+        (_BATCHING + "retries", " and waiting < self._waiting + BURST_COMMANDS", ""),
+        engine.test_a_retried_batch_waits_for_a_few_rounds_of_a_burst,
+        *(5, 4),
+    ),
+    "a-retry-waits-for-ever": (
+        (_BATCHING + "retries", "self._rounds < ROUNDS_MAX and ", ""),
+        engine.test_a_retried_batch_waits_for_a_few_rounds_of_a_burst,
+        *(5, 4),
     ),
     "a-decided-first-try-is-safe": (
         (_BATCHING + "connection_order", " or proposed.batch.allowance or", " or"),
