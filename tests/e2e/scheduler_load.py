@@ -36,12 +36,12 @@ def work(scheduler, name):
 
 
 @contextmanager
-def unless_paused():
+def unless_too_new():
     try:
         yield
     except epaxos.Rejected as error:
         assert error.reason == "too_new", error
-        say("paused", error)
+        say("too new", error)
 
 
 def use_what_is_new(module, scheduler):
@@ -64,7 +64,7 @@ def main(name):
         for count in itertools.count():
             if select.select([sys.stdin], [], [], 0.02)[0]:
                 break
-            with unless_paused():
+            with unless_too_new():
                 if not has_begun:
                     use_what_is_new(module, scheduler)
                     has_begun = True
@@ -75,8 +75,9 @@ def main(name):
                 if count % 10 == 0 and scheduler.locks.acquire("sweeper", name, 1):
                     scheduler.sweep()
         if input() == "stop":
-            replica.snapshot(fresh=True)
-            with unless_paused():
+            if not replica.status()["sends_calls_on"]:
+                replica.snapshot(fresh=True)
+            with unless_too_new():
                 say("submitted", scheduler.submit("after the snapshot"))
         else:
             while work(scheduler, name):

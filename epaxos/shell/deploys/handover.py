@@ -113,12 +113,12 @@ class Handover:
         if facts.has_state:
             usable_from = switch.usable_from(facts, in_force)
             driver.announce(runs_calls=in_force.is_own, in_force=in_force.hash, usable_from=usable_from)
+            self._replica.dispatcher.was_in_force |= in_force.is_own
         elif cause is not None and not facts.is_fetching:
             self._seek(facts, in_force)
         driver.readiness.out_of_force = None
         if self.relay.sends_on:
-            last_resort = "" if cause is None else cause.last_resort
-            driver.readiness.out_of_force = switch.why_not_ready(facts, in_force.own, last_resort)
+            driver.readiness.out_of_force = switch.why_not_ready(facts, in_force.own, cause)
 
     def _seek(self, facts: Facts, in_force: InForce) -> None:
         driver = self._driver

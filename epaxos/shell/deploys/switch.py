@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from epaxos.machines.in_force import NO_CODE, InForce
+from epaxos.machines.interface import OtherCode
 from epaxos.machines.release import Release
 from epaxos.observe.health import AWAITS_CODE
 from epaxos.protocols.interface import NEVER
@@ -23,6 +24,7 @@ from epaxos.shell.deploys.facts import Facts, Voter
 
 AGAIN_S: Final = 5.0
 """The time after which a failed snapshot is tried again for a switch. The calls go on meanwhile."""
+GO_BACK: Final = "start the release that made the call at a majority of the voters, and stop them cleanly"
 
 
 class Due(NamedTuple):
@@ -104,7 +106,7 @@ def runs_calls(voter: Voter) -> bool:
     return voter.is_linked and voter.report.runs_calls and not voter.report.is_stopping
 
 
-def why_not_ready(facts: Facts, own: Release, last_resort: str) -> str:
+def why_not_ready(facts: Facts, own: Release, cause: OtherCode | None) -> str:
     """Return why a voter that runs no calls is not ready, or an empty text if it sends its calls on.
 
     The voter that completes a majority is ready only after the switch. Otherwise a rolling restart could stop the last
@@ -116,7 +118,12 @@ def why_not_ready(facts: Facts, own: Release, last_resort: str) -> str:
         return ""
     else:
         awaited = "a voter that runs the release in force, or for a majority with one release"
-    return f"{AWAITS_CODE}{awaited}: {'; '.join(findings(facts, own)) or 'all voters have it'}{last_resort}"
+    why = f"{AWAITS_CODE}{awaited}: {'; '.join(findings(facts, own)) or 'all voters have it'}"
+    if cause is None:
+        return why
+    if not any(each.is_linked and each.report.usable_from for each in facts.others):
+        why += f". Here {cause.finding}. If no voter can give a snapshot, {GO_BACK}"
+    return why + cause.last_resort
 
 
 def findings(facts: Facts, own: Release) -> Iterator[str]:
