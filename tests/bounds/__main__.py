@@ -8,30 +8,23 @@ With tests, it only prints the bounds that each of them crosses.
 
 from __future__ import annotations
 
-import importlib
-import os
 import sys
 import tomllib
-from collections import deque
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import redirect_stdout
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from typing import Final
 
 import pytest
 
-from tests.bounds.watch import Watch
-from tests.levels import LOADS, ROOT
-from tests.rewriting import rewrite_imports
+from tests.bounds.generators import crossed_by_seeds
+from tests.bounds.watch import Watch, watch_all
+from tests.levels import ROOT
 
 _TABLE: Final = tomllib.loads((ROOT / "tests" / "bounds" / "crossings.toml").read_text())
 UNWATCHED: Final = {name for names in _TABLE.pop("unwatched").values() for name in names}
 TESTS: Final = {name: f"{path}::{test}" for path, tests in _TABLE.items() for test in tests for name in tests[test]}
 """A test for each bound that seeds do not cross, or only by chance."""
-SIMULATED: Final = {None: 70} | dict.fromkeys(LOADS, 5)
-OPERATED: Final = {"keys": 2, "embedded": 16, "first_starts": 2, "bootstraps": 2, "store": 4}
-"""The number of seeds of each load. A bound that so few seeds miss is hardly tested by more of them."""
-SPACE_SEEDS: Final = 2
-MEMORY_SEEDS: Final = 5
 
 
 class Crossings:
@@ -50,35 +43,6 @@ class Crossings:
             return (yield)
         finally:
             self.by_test[test] = self._watch.crossed
-
-
-def watch_all() -> Watch:
-    """Watch the bounds of the package that ships, with the pure versions of its compiled modules."""
-    watch = Watch(ROOT / "epaxos", left_out=("testing", "bench"))
-    rewrite_imports("epaxos", watch.compile, watch.names)
-    os.environ["EPAXOS_PURE"] = "1"
-    importlib.import_module("epaxos.accel")
-    del os.environ["EPAXOS_PURE"]  # or conftest.py would leave out the tests that name their version
-    return watch
-
-
-def run_generators() -> None:
-    """Run the first seeds of all generators. Other parts of the check judge them."""
-    from epaxos.cli.app import run  # these import the package
-    from epaxos.testing.sim import seeds as sim
-    from tests.kit.operations import seeds as operations
-    from tests.memory import __main__ as memory
-    from tests.space import __main__ as space
-
-    for load, count in SIMULATED.items():
-        deque(sim.run_seeds(range(1, count + 1), load=load), maxlen=0)
-    for load, count in OPERATED.items():
-        deque(operations.run_seeds(run, range(1, count + 1), load=load), maxlen=0)
-    with redirect_stdout(None):
-        for seed in range(1, SPACE_SEEDS + 1):
-            space.play(seed, "map")
-        for seed in range(1, MEMORY_SEEDS + 1):
-            memory.play(seed, is_real=False)
 
 
 def verdicts(unreached: set[str], tests: Mapping[str, str], crossed: Mapping[str, set[str]]) -> dict[str, str]:
@@ -106,9 +70,9 @@ def main(*tests: str) -> int:
         have_passed, crossed = run_tests(watch, tests)
         print(*(f"{test}: {' '.join(sorted(bounds))}" for test, bounds in crossed.items()), sep="\n")
         return int(not have_passed)
-    run_generators()
     bounds = watch.bounds - UNWATCHED
-    unreached = bounds - watch.crossed
+    with ProcessPoolExecutor(1, get_context("spawn")) as apart:  # pytest must be the first to import tests.support
+        unreached = bounds - apart.submit(crossed_by_seeds).result()
     have_passed, crossed = run_tests(watch, sorted({TESTS[bound] for bound in unreached if bound in TESTS}))
     lines = verdicts(unreached, TESTS, crossed).values()
     failed = sum(line.startswith("FAILED") for line in lines)

@@ -12,8 +12,10 @@ estimate.
 from __future__ import annotations
 
 import ast
+import importlib
 import math
 import operator
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +23,9 @@ from functools import partial
 from pathlib import Path
 from types import CodeType
 from typing import Any, Final
+
+from tests.levels import ROOT
+from tests.rewriting import rewrite_imports
 
 Note = Callable[[object, object], None]
 """Takes a comparison in the code, and its outcome."""
@@ -160,6 +165,16 @@ class Watch:
             return name if (name := self._constant(module, node.id)) in self.bounds else ""
         is_limit = node.attr in self._fields and re.search("(?i)(limits|internal)$", ast.unparse(node.value))
         return f"limits.{node.attr}" if is_limit else ""
+
+
+def watch_all() -> Watch:
+    """Watch the bounds of the package that ships, with the pure versions of its compiled modules."""
+    watch = Watch(ROOT / "epaxos", left_out=("testing", "bench"))
+    rewrite_imports("epaxos", watch.compile, watch.names)
+    os.environ["EPAXOS_PURE"] = "1"
+    importlib.import_module("epaxos.accel")
+    del os.environ["EPAXOS_PURE"]  # or conftest.py would leave out the tests that name their version
+    return watch
 
 
 class _Marking(ast.NodeTransformer):
