@@ -124,7 +124,7 @@ class Bootstrap:
         for name, each in self._heard.items():
             if is_unique and each.is_waiting and name in records:
                 # A new cluster has no release to go back to. So its version rises even if this voter never links.
-                records[name] = records[name].later(agreed=each.newest)
+                records[name] = records[name].later(agreed=min(each.newest, self._peer_records.agreed))
         self._is_storing = True
         try:
             await self._peer_records.set_cluster_id(cluster_id)
