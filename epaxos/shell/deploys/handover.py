@@ -102,6 +102,7 @@ class Handover:
         if effects.request is not None:
             nursery.start_soon(self._submit, effects.request)
         self._stepped.unpark_all()
+        self.relay.look()
         is_finished = in_force is None or (facts.has_state and in_force.is_own and not facts.is_mixed)
         wake_s = min(effects.wake_s, math.inf if is_finished else facts.now_s + LOOK_S)
         return driver.next_report if effects.is_idle else driver.next_change, wake_s
@@ -167,7 +168,7 @@ class Handover:
         if lacks_holders(driver):
             own = cast(ReleasedMachine, driver.machine).in_force.own
             why = "; ".join(switch.findings(facts_of(driver), own))
-            raise Rejected("busy", f"too few voters run the release in force to save another call: {why}")
+            raise self.relay.stalled("busy", f"too few voters run the release in force to save another call: {why}")
 
     async def stop(self) -> None:
         """Have a majority save all calls so far. Take no snapshot if they are, and return early if that cannot be."""

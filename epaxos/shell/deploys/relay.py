@@ -24,7 +24,7 @@ from epaxos.sessions.bare import BareSession
 from epaxos.sessions.session import close_session
 from epaxos.sessions.stamps import Applied, SessionId, pack_open
 from epaxos.shell.calls.dispatcher import Dispatcher
-from epaxos.shell.calls.retries import CLOSE_S, NoEffect, Retries
+from epaxos.shell.calls.retries import CLOSE_S, NoEffect, Retries, Stalled
 
 REQUESTS_MAX: Final = 1024
 """A voter sends on this many requests at once, and serves this many of its peers. Further ones are `busy`."""
@@ -32,6 +32,8 @@ BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
 """The bound on the bytes of those requests together, and on one reply."""
 LOOK_S: Final = 0.1
 """A request notices this soon that its link has ended."""
+STALLED_S: Final = 2.0
+"""A call for which no voter is in force tries again after this time at the latest."""
 GRACE_S: Final = 1.0
 """A request is given up this much later than the peer's engine would, which alone knows whether it was proposed."""
 _ERRORS: Final[dict[str, type[Exception]]] = {
@@ -69,6 +71,7 @@ class Relay:
         self._waiting_bytes = 0
         self._serving = 0
         self._has_written = False
+        self._stalled = trio.lowlevel.ParkingLot()
 
     @property
     def only_votes(self) -> bool:
@@ -143,15 +146,35 @@ class Relay:
             self._waiting_bytes -= len(data)
         raise Unknown(f"{peer.name}, which runs the release in force, has not answered")
 
+    def _able(self) -> list[Peer]:
+        linked = (each for each in self._dispatcher.driver.membership.roster.others() if each.is_linked)
+        return [each for each in linked if each.report.runs_calls and not each.report.is_stopping]
+
     def _nearest(self) -> Peer:
-        driver = self._dispatcher.driver
-        voters = (each for each in driver.membership.roster.others() if each.is_linked and each.report.runs_calls)
-        if able := [each for each in voters if not each.report.is_stopping]:
+        if able := self._able():
             return min(able, key=lambda each: (each.report.is_disk_full, each.rtt_us or 0))
-        self._on_stall()
+        if not self._stalled:
+            self._on_stall()
+        driver = self._dispatcher.driver
         if not driver.readiness.has_quorum:
-            raise driver.engine.no_quorum()
-        raise Rejected("busy", f"{driver.name} runs no calls: {driver.readiness.why_not() or 'see `epaxos status`'}")
+            raise self.stalled("no_quorum", driver.engine.no_quorum().detail)
+        why = driver.readiness.why_not() or "see `epaxos status`"
+        raise self.stalled("busy", f"{driver.name} runs no calls: {why}")
+
+    def stalled(self, reason: str, detail: str) -> Stalled:
+        """Return the rejection of a call that is to wait for `look`."""
+        error = Stalled(reason, detail)
+        error.ended = self._await_look
+        return error
+
+    async def _await_look(self) -> None:
+        with trio.move_on_after(STALLED_S):
+            await self._stalled.park()
+
+    def look(self) -> None:
+        """Let the stalled calls try again, if this voter or a peer runs calls."""
+        if self._stalled and (not self.sends_on or self._able()):
+            self._stalled.unpark_all()
 
     def received(self, nursery: trio.Nursery, peer: Peer, data: bytes) -> None:
         """Take a request or a reply. Raises ProtocolError."""
