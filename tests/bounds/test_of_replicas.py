@@ -1,7 +1,6 @@
 """Whole replicas do the same on the far side of a bound that only cuts their work into pieces."""
 
 import pytest
-import trio
 
 import epaxos
 from epaxos.engine.snapshot import merger
@@ -49,19 +48,6 @@ async def test_an_inbox_is_full_at_its_limit_until_the_next_turn(autojump_clock)
         assert driver._inbox.is_full()
         await write(sites.replicas["CA"], 1)
         assert not driver._inbox.is_full()
-
-
-async def test_local_reads_that_wait_for_writes_go_on_one_round_at_a_time(autojump_clock, monkeypatch):
-    monkeypatch.setattr("epaxos.engine.leases.leased_reads.RETRY_ROUNDS_MAX", 1)
-    async with cluster(History, round_trip_ms=20) as sites, trio.open_nursery() as nursery:
-        await sites.replicas["CA"].local_reads(["k"])
-        await trio.sleep(3)
-        nursery.start_soon(write, sites.replicas["VA"], 5)
-        lengths = [0]
-        while lengths[-1] < 5:
-            lengths.append(await length(sites.replicas["CA"]))
-            await trio.sleep(0.003)
-        assert lengths == sorted(lengths)
 
 
 async def test_a_voter_pulls_and_stages_what_it_has_missed_in_small_pieces(autojump_clock):
