@@ -165,7 +165,7 @@ class Handover:
         driver = self._driver
         if is_closing(driver):
             raise Rejected("no_quorum", "a majority of the voters is stopping, or has stopped")
-        if lacks_holders(driver):
+        if lacks_holders(driver, after_a_call=True):
             own = cast(ReleasedMachine, driver.machine).in_force.own
             why = "; ".join(switch.findings(facts_of(driver), own))
             raise self.relay.stalled("busy", f"too few voters run the release in force to save another call: {why}")

@@ -20,7 +20,7 @@ from epaxos.machines.interface import OtherCode
 from epaxos.machines.release import Release
 from epaxos.observe.health import AWAITS_CODE
 from epaxos.protocols.interface import NEVER
-from epaxos.shell.deploys.facts import Facts, Voter
+from epaxos.shell.deploys.facts import Facts, Voter, can_save
 
 AGAIN_S: Final = 5.0
 """The time after which a failed snapshot is tried again for a switch. The calls go on meanwhile."""
@@ -121,7 +121,7 @@ def why_not_ready(facts: Facts, own: Release, cause: OtherCode | None) -> str:
     why = f"{AWAITS_CODE}{awaited}: {'; '.join(findings(facts, own)) or 'all voters have it'}"
     if cause is None:
         return why
-    if not any(each.is_linked and each.report.usable_from for each in facts.others):
+    if not can_save(facts) or not any(each.is_linked and each.report.usable_from for each in facts.others):
         why += f". Here {cause.finding}. If no voter can give a snapshot, {GO_BACK}"
     return why + cause.last_resort
 
