@@ -65,11 +65,13 @@ class ObjectLife(Life):
         self.machine = next(self._classes)
         self.release = Release()
         self.prefixes = []
+        self.was_edited = False
         self.handles: dict[epaxos.Replica, Any] = {}
 
     def edit(self) -> None:
         """Give the other class to each program that starts from now on. Earlier backups would need their own code."""
         self.machine = next(self._classes)
+        self.was_edited = True
         self.saved.clear()
 
     def _opening(self, process: Process) -> Callable[..., Any]:
