@@ -63,8 +63,12 @@ class Pace(Sleeper):
         """Write at the speed of the disk until the given time."""
         self.unthrottled_until_us = max(self.unthrottled_until_us, item.until_us)
 
-    def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool) -> int:
-        """Return how many bytes to write in this turn. `is_active` says that commands ran in it."""
+    def allow(self, now_us: int, logged_bytes: int, unsynced_bytes: int, *, is_active: bool, is_tight: bool) -> int:
+        """Return how many bytes to write in this turn. `is_active` says that commands ran in it.
+
+        While the disk `is_tight`, no peer's wait allows more unsynced bytes. The free space is measured only after they
+        are stored, so they could take the last of it, and the replica would not start again.
+        """
         grown_bytes = logged_bytes - self._logged_bytes
         self._logged_bytes = logged_bytes
         self._owed_bytes += LEAD * grown_bytes
@@ -72,7 +76,7 @@ class Pace(Sleeper):
             self._active_us = now_us
         self.is_fast = now_us < self.unthrottled_until_us or now_us - self._active_us >= IDLE_US
         size_bytes = 0
-        scale = UNTHROTTLED_FACTOR if now_us < self.unthrottled_until_us else 1
+        scale = UNTHROTTLED_FACTOR if now_us < self.unthrottled_until_us and not is_tight else 1
         if unsynced_bytes >= scale * UNSYNCED_BYTES:
             self.wake_us = NEVER  # the next sync causes a turn
         elif self.wake_us == NEVER or self.wake_us <= now_us:
