@@ -171,6 +171,7 @@ def health(cluster: Cluster) -> Health:
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.usefixtures("unsaved_stops")  # the later checkpoint is the write that deposes a leader on that disk
 async def test_a_holder_returns_despite_a_hung_disk_and_is_unhealthy_until_then(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
