@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from epaxos.engine.log.fetched import MERGED_SINCE
 from epaxos.engine.snapshot.handover import CHOICE_US
 from epaxos.engine.snapshot.store import OLDEST, is_history
 from epaxos.runtime.nursery import bare_nursery
@@ -32,8 +33,11 @@ async def fill_the_log(life: Life, checkpoints: int) -> None:
 
 
 def fill_half(life: Life, host: Host) -> None:
-    """Let the records that a host has now take about half of its disk."""
-    if (driver := driver_of(handle_of(host))) is not None:
+    """Let the records that a host has now take about half of its disk.
+
+    Before `finish-upgrade`, a fetch replaces the log by as much as fits, so the disk of such a host stays large.
+    """
+    if (driver := driver_of(handle_of(host))) is not None and driver.cluster_version >= MERGED_SINCE:
         host.capacity_bytes = round(driver.store.used_bytes / life.rng.uniform(*USED_SHARES))
         life.tell(f"{host} has {driver.store.used_bytes} bytes on a disk of {host.capacity_bytes}")
 
