@@ -104,7 +104,8 @@ class Watch:
     def __init__(self, folder: Path, left_out: tuple[str, ...] = ()) -> None:
         """`left_out` has the subpackages that do not count."""
         self._folder = folder
-        paths = [path for path in folder.rglob("*.py") if path.relative_to(folder).parts[0] not in left_out]
+        found = folder.rglob("*.py", recurse_symlinks=True)
+        paths = [path for path in found if path.relative_to(folder).parts[0] not in left_out]
         trees = {self._module(path): ast.parse(path.read_bytes()) for path in paths}
         self._fields = {name for tree in trees.values() for name in _fields(tree) if not _NO_SIZE.search(name)}
         self._defined = {module: dict(self._names(module, tree)) for module, tree in trees.items()}
@@ -169,7 +170,7 @@ class Watch:
 
 def watch_all() -> Watch:
     """Watch the bounds of the package that ships, with the pure versions of its compiled modules."""
-    watch = Watch(ROOT / "epaxos", left_out=("testing", "bench"))
+    watch = Watch(ROOT / "epaxos", left_out=("testing", "bench", "topology"))
     rewrite_imports("epaxos", watch.compile, watch.names)
     os.environ["EPAXOS_PURE"] = "1"
     importlib.import_module("epaxos.accel")

@@ -17,6 +17,7 @@ import redis
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import config_new
+from tests.compiled import SOURCES
 from tests.conftest import WITHIN_S
 
 HERE = Path(__file__).parent
@@ -59,7 +60,7 @@ def windows(tmp_path_factory):
     if not (shutil.which("wine") and (WINDOWS / "wheels").is_dir()):
         pytest.skip("`.ci/install windows` has not run")
     folder = tmp_path_factory.mktemp("windows")
-    for name in ("epaxos", "bench", "topology"):
+    for name in ("epaxos", "bench", "topology", "ext"):
         shutil.copytree(ROOT / name, folder / "checkout" / name, ignore=links_and_binaries)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder / "checkout")
@@ -104,12 +105,13 @@ def compiled_for_arm64(folder):
 
     def build(source):
         name, c = source.stem, folder / f"{source.stem}.c"
-        run(sys.executable, "-m", "cython", "-3", "-Iext", "--module-name", f"epaxos._ext.{name}", source, "-o", c)
+        module = f"epaxos._ext.{name}"
+        run(sys.executable, "-m", "cython", "-3", "-Iext", "-I.", "--module-name", module, source, "-o", c)
         flags = ("-shared", "-fPIC", "-O0", "-fwrapv", "-DNDEBUG", "-Iext", f"-I{include}")
         run("aarch64-linux-gnu-gcc", *flags, c, "-o", folder / "epaxos" / "_ext" / f"{name}.so")
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        list(pool.map(build, (ROOT / "ext").glob("*.pyx")))
+        list(pool.map(build, SOURCES))
     run(sys.executable, "-m", "compileall", "-q", folder)  # qemu would take a minute for that
     return folder
 

@@ -14,7 +14,7 @@ ROOT: Final = Path(epaxos.__file__).parent
 
 
 def _modules() -> dict[str, Path]:
-    """Return every module of the package by its name. `bench` and `topology` are symbolic links."""
+    """Return every module of the package by its name. `bench`, `topology` and `_ext` are symbolic links."""
     found = {}
     for path in (path for folder, _, _ in os.walk(ROOT, followlinks=True) for path in Path(folder).glob("*.py")):
         parts = ("epaxos", *path.relative_to(ROOT).with_suffix("").parts)

@@ -1,1 +1,0 @@
-"""Compiled versions of pure modules; see `epaxos/accel.py`."""
