@@ -1,4 +1,4 @@
-"""Reads or writes many sockets in a row, for `net/loop.py`. `ext/sockets.pyx` has the compiled versions.
+"""Reads or writes many sockets in a row, for `net/loop.py`.
 
 A system call leaves the CPU's caches cold for the interpreter. So the loop makes all calls together, and handles their
 results afterwards. No socket may block.
@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import Final, Protocol as Interface
+from typing import Protocol as Interface
 
-from epaxos.accel import choose
 from epaxos.net.endpoint import Endpoint
 
 
@@ -22,7 +21,7 @@ class Socket(Interface):
     unsent: bytes | memoryview
 
 
-def py_read_each(sockets: Sequence[Socket]) -> list[bytes | OSError]:
+def read_each(sockets: Sequence[Socket]) -> list[bytes | OSError]:
     """Read up to `endpoint.read_bytes` from each socket. Return for each the bytes, or the error."""
     results: list[bytes | OSError] = []
     for socket in sockets:
@@ -33,7 +32,7 @@ def py_read_each(sockets: Sequence[Socket]) -> list[bytes | OSError]:
     return results
 
 
-def py_write_each(sockets: Sequence[Socket]) -> list[int | OSError]:
+def write_each(sockets: Sequence[Socket]) -> list[int | OSError]:
     """Write `unsent` of each socket once. Return for each how many bytes the system took, or the error."""
     results: list[int | OSError] = []
     for socket in sockets:
@@ -42,7 +41,3 @@ def py_write_each(sockets: Sequence[Socket]) -> list[int | OSError]:
         except OSError as error:
             results.append(error.with_traceback(None))
     return results
-
-
-read_each: Final = choose("sockets", "read_each", py_read_each)
-write_each: Final = choose("sockets", "write_each", py_write_each)

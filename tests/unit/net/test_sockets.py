@@ -1,4 +1,4 @@
-"""Both versions give each socket its own result, and an error does not stop the others."""
+"""Each socket gets its own result, and an error does not stop the others."""
 
 from __future__ import annotations
 
@@ -8,16 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from epaxos.net import sockets
+from epaxos.net.sockets import read_each, write_each
 
 
 @pytest.mark.parametrize("read_bytes", [4, 1 << 20])
-@pytest.mark.parametrize(
-    ("read_each", "write_each"),
-    [(sockets.py_read_each, sockets.py_write_each), (sockets.read_each, sockets.write_each)],
-    ids=["pure", "chosen"],
-)
-def test_data_silence_and_an_end_in_one_pass(read_each, write_each, read_bytes):
+def test_data_silence_and_an_end_in_one_pass(read_bytes):
     (talking, talker), (silent, listener), (ended, gone) = pairs = [socket.socketpair() for _ in range(3)]
     with talking, talker, silent, listener, ended, gone:
         served = []
