@@ -343,3 +343,39 @@ def test_trio_program_that_exits_in_a_signal_handler_ends_and_loses_nothing(alon
     subprocess.run([sys.executable, "-c", EXITING], cwd=tmp_path, timeout=WITHIN_S, check=False)
     with alone() as replica:
         assert [entry.payload for entry in replica.log(follow=False)] == [b"job"]
+
+
+@pytest.fixture
+def switch_interval():
+    """Python's default, whatever earlier tests have set."""
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(0.005)
+    yield sys.getswitchinterval()
+    sys.setswitchinterval(before)
+
+
+def test_the_switch_interval_is_low_until_the_last_replica_with_a_thread_ends(alone, switch_interval):
+    async def main():
+        async with alone():
+            assert sys.getswitchinterval() < 0.001
+
+    asyncio.run(main())
+    assert sys.getswitchinterval() == switch_interval
+    with ExitStack() as first:
+        first.enter_context(threads.switching_often())
+        with alone():
+            first.close()
+            assert sys.getswitchinterval() < 0.001
+    assert sys.getswitchinterval() == switch_interval
+
+
+@pytest.mark.parametrize("seconds", [0.0001, 0.0005, 0.02])
+@pytest.mark.parametrize("is_set_before", [True, False])
+def test_the_switch_interval_of_the_program_stays(alone, switch_interval, seconds, is_set_before):
+    if is_set_before:
+        sys.setswitchinterval(seconds)
+    with alone():
+        if not is_set_before:
+            sys.setswitchinterval(seconds)
+        assert sys.getswitchinterval() == pytest.approx(seconds, abs=2e-6)
+    assert sys.getswitchinterval() == pytest.approx(seconds, abs=2e-6)
