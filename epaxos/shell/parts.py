@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import random
 from collections.abc import Collection, Iterator, Mapping
+from contextvars import Context
 from functools import partial
 from typing import Any, cast
 
@@ -95,6 +96,7 @@ class Parts(abc.ABC):
         "network",
         "_paced_until_us",
         "_pollable",
+        "_turns_context",
         "_wake_us",
         "_wall_us",
         "capabilities",
@@ -231,6 +233,8 @@ class Parts(abc.ABC):
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
         self.is_closed = False
         self._is_in_turn = False
+        self._turns_context: Context | None = None
+        """The context variables with which the machine runs, once `drive` has begun."""
         """True during a turn of the engine. It stays True if the turn raised, so that shutdown writes nothing more."""
         self.is_busy = False
         """True if commands are waiting for the engine's next turn, or for enough other commands to fill a batch."""
