@@ -18,7 +18,7 @@ import cbor2
 
 from epaxos import cbor
 from epaxos.errors import ProtocolError, Rejected
-from epaxos.net.frames import encode_poll, with_checksum
+from epaxos.net.frames import POLL, encode_link_frame, with_checksum
 from epaxos.peers.roster import Peer, Roster
 from epaxos.runtime.clock import now_us
 
@@ -117,4 +117,4 @@ def _send(peer: Peer, number: int, kind: _Kind, body: bytes) -> bool:
 
 
 def _encode(number: int, kind: _Kind, body: bytes) -> bytes:
-    return with_checksum(encode_poll(cbor.dumps([number, int(kind), body])))
+    return with_checksum(encode_link_frame(POLL, cbor.dumps([number, int(kind), body])))
