@@ -322,6 +322,7 @@ async def reset_by_force(cluster, name):
     await cluster.start(name)
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_a_forced_reset_corrects_the_results_after_the_snapshot(autojump_clock, cluster_text):
     async with running(small(cluster_text(3), log_bytes="all"), Counter) as cluster:
         await count(cluster.replicas["CA"], 1)
