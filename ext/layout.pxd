@@ -109,12 +109,11 @@ cdef inline const unsigned char *framed(bytes packed, Py_ssize_t at) except NULL
 
 
 cdef inline int explain(bytes packed, Py_ssize_t at) except -1:
-    """Raise the ProtocolError that names the fault: the pure-Python fallback has the words, the compiled one the
-    speed."""
+    """Raise the ProtocolError that names the fault."""
     from epaxos.errors import ProtocolError
-    from epaxos.packing import py_check_packed
+    from epaxos.packing import check_packed
 
-    py_check_packed(packed, at)
+    check_packed(packed, at)
     raise ProtocolError("an unsound run")
 
 

@@ -4,7 +4,7 @@ import hiredis
 import pytest
 import trio.testing
 
-from epaxos import messages, packing
+from epaxos import messages
 from epaxos.client import login
 from epaxos.command import Entry
 from epaxos.config import Config
@@ -18,14 +18,16 @@ from epaxos.net import frames
 from epaxos.peers import hello
 from epaxos.protocols.epaxos.messages import ValidateOK
 from epaxos.storage import records
+from tests.support.sources import interpreted
 
 
 def test_a_packed_buffer_is_bounded(monkeypatch):
+    packing = interpreted("packing")
     small, large = (packing.pack_commands(bytes(16), [(Entry(1, 0, b"k", bytes(size)),)]) for size in (100, 101))
     monkeypatch.setattr(packing, "MAX_PACKED_BYTES", len(small))
-    assert packing._frame(small, 0)[0] == 1
+    assert packing.check_frame(small) == 1
     with pytest.raises(ProtocolError, match="at most"):
-        packing._frame(large, 0)
+        packing.check_frame(large)
 
 
 def validated(count):

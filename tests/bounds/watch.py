@@ -144,11 +144,17 @@ class Watch:
 
     def _names(self, module: str, tree: ast.Module) -> Iterator[tuple[str, tuple[str, str]]]:
         """Yield each constant of a module that may be a number, with the module and the name that it comes from."""
+        modules = {}
         for node in tree.body:
             match node:
                 case ast.ImportFrom(module=str(source)):
+                    modules |= {each.name: f"{source}.{each.name}".partition(".")[2] for each in node.names}
                     source = source.removeprefix(f"{self._folder.name}.")
                     yield from ((each.asname or each.name, (source, each.name)) for each in node.names)
+                case ast.Assign(
+                    [ast.Name(name)], ast.Call(ast.Attribute(attr="declare"), [_, ast.Attribute(ast.Name(home), same)])
+                ) if home in modules:
+                    yield name, (modules[home], same)  # a module of `ext/` keeps another one's constant as a C integer
                 case ast.AnnAssign(target=ast.Name(name), value=value) | ast.Assign([ast.Name(name)], value):
                     if name.isupper() and _is_integer(value):
                         yield name, (module, name)

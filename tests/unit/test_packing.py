@@ -1,12 +1,10 @@
-"""The codec of runs, both versions: against the format, against each other, and against bytes of any origin."""
+"""The codec of runs, compiled and interpreted: against the format, against each other, and on bytes of any origin."""
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
+import hashlib
 import itertools
 from itertools import product
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,16 +32,13 @@ from epaxos.command import (
 )
 from epaxos.errors import ProtocolError, Rejected
 from epaxos.ids import BatchNumber
+from tests.support.sources import forms
 
 SECRET = bytes(range(16))
 NAME = BatchNumber(2, 7, 99)
-PURE = SimpleNamespace(**{name[3:]: value for name, value in vars(packing).items() if name.startswith("py_")})
-
-
-VERSIONS = [pytest.param(PURE, id="pure")]
-if importlib.util.find_spec("epaxos._ext.packing"):
-    VERSIONS.append(pytest.param(importlib.import_module("epaxos._ext.packing"), id="compiled"))
-both = pytest.mark.parametrize("version", VERSIONS)
+FORMS = forms("packing")
+PURE = FORMS["pure"]
+both = pytest.mark.parametrize("version", FORMS.values(), ids=FORMS)
 
 
 def entries(flags: st.SearchStrategy[int]) -> st.SearchStrategy[Entry]:
@@ -103,6 +98,12 @@ def test_siphash_paper_vector(version: Any) -> None:
 def test_siphash_reference_vectors_of_short_messages(version: Any) -> None:
     first = {0: 0x726FDB47DD0E0E31, 1: 0x74F839C593DC67FD, 7: 0xAB0200F58B01D137, 8: 0x93F5F5799A932462}
     assert {size: version.key_hash(SECRET, bytes(range(size))) for size in first} == first
+
+
+@both
+def test_siphash_of_every_length_is_that_of_earlier_releases(version: Any) -> None:
+    hashes = [version.key_hash(SECRET, (bytes(range(255, 0, -1)) * 2)[:size]) for size in range(300)]
+    assert hashlib.sha256(repr(hashes).encode()).hexdigest()[:16] == "7f620981fd457bef"
 
 
 @both
@@ -273,7 +274,8 @@ def test_looking_at_bytes_of_any_origin_does_no_harm(version: Any, run: bytes, o
     assert outcome(version.count_commands, run) == outcome(PURE.count_commands, run)
     assert outcome(version.read_mask, run) == outcome(PURE.read_mask, run)
     assert outcome(version.count_touching, run, key_hash) == outcome(PURE.count_touching, run, key_hash)
-    assert outcome(version.conflicting, run, other) == outcome(PURE.conflicting, run, other)
+    found = outcome(lambda: packing.footprint(run).conflicts(packing.footprint(other)))
+    assert outcome(version.conflicting, run, other) == found
 
 
 MALFORMED: list[tuple[list[Command], str]] = [
@@ -443,6 +445,17 @@ def test_entries_are_picked_from_commands(version, commands, data):
 @both
 def test_the_keys_of_the_widest_read_are_counted(version):
     read, write, everything = Entry(1, READ, b"a", b""), Entry(1, 0, b"a", b""), Entry(1, READ | WHOLE, b"", b"")
-    for command, keys in {(read,): 1, (read, read): 2, (read, write): 0, (everything,): packing.MAX_ENTRIES}.items():
+    for command, keys in {(read,): 1, (read, read): 2, (read, write): 0, (everything,): MAX_ENTRIES}.items():
         assert version.keys_read(PURE.pack_commands(SECRET, [(read,), command, (read,)])) == keys
     assert version.keys_read(PURE.pack_commands(SECRET, [(read._replace(key=b""),)])) == 2
+
+
+@both
+@given(st.lists(st.binary(max_size=5), max_size=4), st.integers(0, 30))
+def test_arguments_are_preceded_by_their_lengths(version: Any, words: list[bytes], cut: int) -> None:
+    parts = [len(word).to_bytes(4, "little") + word for word in words]
+    payload = b"".join(parts)
+    assert version.pack_args(iter(words)) == version.pack_args(map(bytearray, words)) == payload
+    prefixes = {b"".join(parts[:count]): words[:count] for count in range(len(words) + 1)}
+    assert version.unpack_args(payload[:cut]) == prefixes.get(payload[:cut])
+    assert version.unpack_args(payload[cut:]) == PURE.unpack_args(payload[cut:])

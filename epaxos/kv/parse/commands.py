@@ -1,7 +1,7 @@
 """From the words of a command to what the replica does with it, by the table of commands.
 
 `plan` returns a command to be replicated, a command that this replica answers alone (`Local`), an error in the words of
-Redis (`Refused`), or the end of the connection (`Foreign`). The compiled parser packs the plain shapes itself, by the
+Redis (`Refused`), or the end of the connection (`Foreign`). The parser packs the plain shapes itself, by the
 same table. It calls `plan` for all other commands.
 """
 

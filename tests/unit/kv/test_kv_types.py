@@ -15,7 +15,7 @@ from hypothesis import given, settings, strategies as st
 from epaxos.command import OPTION_1, OPTION_4, READ, Command, Entry
 from epaxos.errors import MachineError, StorageError
 from epaxos.kv.commands import hashes, lists
-from epaxos.kv.commands.operations import pack_args, py_pack_args, py_unpack_args, unpack_args
+from epaxos.kv.commands.operations import pack_args, unpack_args
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.glob import Glob, matcher
@@ -393,11 +393,3 @@ def test_the_versions_agree_on_additions_to_watched_frozen_and_large_containers(
                 said += [*ask(kv, text), kv.digest()]
         seen.append(said)
     assert seen[0] == seen[-1]
-
-
-@given(st.lists(st.binary(max_size=5), max_size=4), st.integers(0, 30))
-def test_both_codecs_of_arguments_agree(words: list[bytes], cut: int) -> None:
-    packed = pack_args(iter(words))
-    assert packed == py_pack_args(words)
-    assert unpack_args(packed[:cut]) == py_unpack_args(packed[:cut])
-    assert unpack_args(packed[cut:]) == py_unpack_args(packed[cut:])
