@@ -14,6 +14,7 @@ from epaxos.engine.submission import FetchFrom, UnthrottleSnapshot
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import PeerId
 from epaxos.machines.in_force import RELEASES_SINCE, InForce, ReleasedMachine
+from epaxos.packing import pack_barrier
 from epaxos.protocols.interface import NEVER
 from epaxos.replica import Replica
 from epaxos.runtime.nursery import bare_nursery
@@ -90,11 +91,13 @@ class Handover:
             self._unpin_absent(driver)
         in_force = driver.machine.in_force if isinstance(driver.machine, ReleasedMachine) else None
         is_ruled = facts.is_voter and facts.cluster_version >= RELEASES_SINCE
-        may_switch = is_ruled and facts.has_state and not facts.is_closing
+        may_switch = is_ruled and facts.has_state and not is_closing(driver)
         due = self._switch.due(facts, in_force) if in_force and may_switch else switch.Due()
         effects = self._deploy.step(facts, due)
         if facts.has_state:  # otherwise it announces the snapshot that it is to fetch
             driver.announce(awaited_checkpoint=self._deploy.awaited and max(self._deploy.awaited, facts.newest))
+        takes_calls = is_ruled and facts.has_state and (in_force is None or in_force.is_own)
+        driver.announce(may_call=takes_calls and not self._deploy.is_quiet)
         if in_force and is_ruled:
             self._tell(facts, in_force)
         if effects.unthrottles:
@@ -102,7 +105,8 @@ class Handover:
         if effects.request is not None:
             nursery.start_soon(self._submit, effects.request)
         self._stepped.unpark_all()
-        self.relay.look()
+        if not (takes_calls and facts.is_closing):
+            self.relay.look()
         is_finished = in_force is None or (facts.has_state and in_force.is_own and not facts.is_mixed)
         wake_s = min(effects.wake_s, math.inf if is_finished else facts.now_s + LOOK_S)
         return driver.next_report if effects.is_idle else driver.next_change, wake_s
@@ -150,8 +154,8 @@ class Handover:
         with suppress(Rejected, Refused, Unknown):
             if request is Ask.CHECKPOINT:
                 await self._replica.dispatcher.checkpoint(awaits_snapshot=False)
-            elif request is Ask.BARRIER:
-                await self._replica.barrier()
+            elif isinstance(request, Ask):
+                await self._replica.dispatcher.ask_packed(pack_barrier())
             else:
                 await self._replica.dispatcher.ask(cast(ReleasedMachine, self._driver.machine).switch_command(request))
             is_applied = True
@@ -165,7 +169,7 @@ class Handover:
         driver = self._driver
         if is_closing(driver):
             raise Rejected("no_quorum", "a majority of the voters is stopping, or has stopped")
-        if lacks_holders(driver, after_a_call=True):
+        if lacks_holders(driver):
             own = cast(ReleasedMachine, driver.machine).in_force.own
             why = "; ".join(switch.findings(facts_of(driver), own))
             raise self.relay.stalled("busy", f"too few voters run the release in force to save another call: {why}")

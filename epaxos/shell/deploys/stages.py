@@ -20,6 +20,8 @@ STALL_S: Final = 5.0
 """A stop gives up after this time without progress, plus the time that it has taken so far: peers may be slower."""
 AGAIN_S: Final = 1.0
 """The time after which a snapshot that has not come is asked for again. A checkpoint need not lead to one."""
+CALLS_S: Final = 2.0
+"""The longest wait of a stop for the calls of its peers. A peer with other links may see no need to hold them."""
 
 
 class Stage(Enum):
@@ -67,6 +69,7 @@ class Ask(Enum):
 
     CHECKPOINT = auto()
     BARRIER = auto()
+    DRAIN = auto()  # a barrier that follows this replica's last call, for a peer that stops
 
 
 class Effects(NamedTuple):
@@ -91,6 +94,8 @@ class Deploy:
         """The checkpoint whose snapshot a majority is to hold, or 0."""
         self.began = 0
         """The last checkpoint before the stop."""
+        self.is_quiet = False
+        """True if this replica holds its calls back, and has none under way."""
         self._incarnation = self._durable = 0
         self._request: Ask | bytes | None = None
         """The request that has no outcome yet. There is one at a time."""
@@ -123,8 +128,10 @@ class Deploy:
         self._has_asked = is_applied and request is Ask.CHECKPOINT and self.awaited > 0
         if self.stage is Stage.LISTENING and request is Ask.BARRIER:
             self._on(Event.HEARD)
-        elif self.stage is Stage.DRAINING:
+        elif self.stage is Stage.DRAINING and request is Ask.BARRIER:
             self._has_drained = is_applied
+        elif request is Ask.DRAIN:
+            self.is_quiet = is_applied
 
     def step(self, facts: Facts, due: Due) -> Effects:
         """Go on, if the facts allow."""
@@ -136,12 +143,17 @@ class Deploy:
         unthrottles = False
         if self.stage is Stage.OPEN:
             self.awaited = due.awaited
+        self.is_quiet &= facts.is_closing
+        if self._request is None and not self.is_quiet and _owes_quiet(facts):
+            request = self._request = Ask.DRAIN
         if self._request is None and self.stage is not Stage.STOPPED:
             request = self._request = due.switch if self.stage is Stage.OPEN else self._step_stop(facts)
         # A learner gets only the regular snapshots, since it might never catch up.
         asked = max((each.report.awaited_checkpoint for each in facts.others if each.away_s is None), default=0)
         awaited = max(self.awaited, asked if facts.is_voter and facts.has_state and not facts.has_failed else 0)
         wake_s = self._deadline_s if self.stage in _STOPPING and facts.now_s < self._deadline_s else math.inf
+        if self.stage is Stage.DRAINING and self._awaits_calls(facts):
+            wake_s = min(wake_s, self._began_s + CALLS_S)
         if facts.newest < awaited and self._request is None:
             progress = facts.newest, facts.is_writing
             if unthrottles := progress != self._pressed or facts.now_s >= self._again_s:
@@ -168,6 +180,7 @@ class Deploy:
 
         It also awaits a later snapshot that a peer has asked for: a call may have come between the two.
         """
+        saved = facts.held if can_save(facts) else facts.newest
         while True:
             match self.stage:
                 case Stage.LISTENING if facts.is_on_disk and not facts.is_closing:
@@ -177,16 +190,21 @@ class Deploy:
                 case Stage.STOPPING if facts.is_closing:
                     self._on(Event.CLOSING)
                 case Stage.DRAINING if facts.is_closing and not self._has_drained:
-                    return Ask.BARRIER
+                    return None if self._awaits_calls(facts) else Ask.BARRIER
                 case Stage.STOPPING | Stage.DRAINING:
                     self._on(Event.MAY_SAVE, facts.newest if facts.is_on_disk else facts.checkpoint + 1)
-                case Stage.SAVING if facts.held >= self.awaited and not (facts.is_closing and facts.is_writing):
+                case Stage.SAVING if saved >= self.awaited and not (facts.is_closing and facts.is_writing):
                     is_last = not facts.is_closing or (self._has_drained and facts.is_saved)
                     self._on(Event.SAVED if is_last else Event.MORE_CALLS)
                 case Stage.SAVING if self._has_asked and facts.has_failed:
                     self._on(Event.SNAPSHOT_FAILED)
                 case _:
                     return None
+
+    def _awaits_calls(self, facts: Facts) -> bool:
+        """Say that IR stops, and the distant OR makes a call before it hears of that. IR's snapshot must have it."""
+        may_come = any(each.is_linked and each.report.may_call for each in facts.others)
+        return may_come and facts.now_s < self._began_s + CALLS_S
 
     def _has_stalled(self, facts: Facts) -> bool:
         """A stop goes on while a majority may still save the calls, or this replica alone.
@@ -197,9 +215,13 @@ class Deploy:
         if self._durable != facts.durable:
             self._durable = facts.durable
             self._deadline_s = 2 * facts.now_s - self._began_s + STALL_S
-        may_save_alone = facts.has_quorum and not facts.is_on_disk and facts.newest <= self.began
-        may_go_on = can_save(facts) or facts.is_writing or may_save_alone
-        return facts.now_s >= self._deadline_s or not may_go_on
+        return facts.now_s >= self._deadline_s or not (facts.has_quorum or facts.is_writing)
+
+
+def _owes_quiet(facts: Facts) -> bool:
+    """True if a peer that stops waits for the last call of this replica."""
+    is_awaited = any(each.is_linked and each.report.is_stopping for each in facts.others)
+    return is_awaited and facts.is_closing and facts.is_voter and facts.has_state
 
 
 def _helps_first(facts: Facts) -> bool:

@@ -20,7 +20,7 @@ from epaxos.machines.interface import OtherCode
 from epaxos.machines.release import Release
 from epaxos.observe.health import AWAITS_CODE
 from epaxos.protocols.interface import NEVER
-from epaxos.shell.deploys.facts import Facts, Voter, can_save
+from epaxos.shell.deploys.facts import Facts, Voter, are_enough, can_fetch
 
 AGAIN_S: Final = 5.0
 """The time after which a failed snapshot is tried again for a switch. The calls go on meanwhile."""
@@ -44,9 +44,9 @@ def majority_release(facts: Facts, own: Release) -> str:
 
 
 def _can_hand_over(facts: Facts) -> bool:
-    """True if a majority can hold the snapshot of a switch. The first voter that fetches it adds one copy."""
+    """True if enough voters can take the snapshot of a switch."""
     able = sum(each.is_linked and each.report.usable_from > 0 for each in facts.others) + (not facts.has_failed)
-    return able > 0 and 2 * (able + 1) > len(facts.others) + 1
+    return are_enough(able, len(facts.others) + 1)
 
 
 class Switch:
@@ -121,7 +121,7 @@ def why_not_ready(facts: Facts, own: Release, cause: OtherCode | None) -> str:
     why = f"{AWAITS_CODE}{awaited}: {'; '.join(findings(facts, own)) or 'all voters have it'}"
     if cause is None:
         return why
-    if not can_save(facts) or not any(each.is_linked and each.report.usable_from for each in facts.others):
+    if not can_fetch(facts) or not any(each.is_linked and each.report.usable_from for each in facts.others):
         why += f". Here {cause.finding}. If no voter can give a snapshot, {GO_BACK}"
     return why + cause.last_resort
 
