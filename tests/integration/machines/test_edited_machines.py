@@ -9,6 +9,8 @@ import trio
 
 import epaxos
 from epaxos.engine.apply.releases import RUNS_MAX
+from epaxos.engine.snapshot.merger import Merger
+from epaxos.messages import FetchAny
 from tests.support.cluster import running, small, until
 
 pytestmark = [pytest.mark.trio, pytest.mark.quick]
@@ -179,6 +181,26 @@ async def test_fetched_snapshot_follows_the_last_write_of_the_other_release(auto
         assert await paid(cluster, "IR") == {"a": 98, "b": 98}
 
 
+@pytest.mark.parametrize("keeps_own", [False, True])
+async def test_source_repeats_no_offer_that_the_fetcher_cannot_use(
+    autojump_clock, cluster_text, monkeypatch, keeps_own
+):
+    """IR lacks snapshot 1 too, but can use none before 2."""
+    monkeypatch.setattr(Merger, "keeps_own", keeps_own)
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        source, fetcher = (cluster.replicas[name].dispatcher.driver for name in ("CA", "IR"))
+        await crash(cluster, "IR")
+        fetcher.engine.checkpoints.fetch_from = 2
+        sender, offered = source.engine.snapshot_transfer._sender, []
+        for payment in "ab":
+            await pay(cluster, payment)
+            await cluster.replicas["CA"].snapshot(fresh=True)
+            await trio.sleep(1)
+            sender.on_room(fetcher.engine.me, fetcher.engine.checkpoints.room)
+            offered.append(sender.answer(fetcher.engine.me, FetchAny(number=0, part=0), source.now_us()).number)
+        assert offered == [1, 2]
+
+
 async def test_other_machine_version_replays_and_hides_no_later_edit_of_the_first(autojump_clock, cluster_text):
     async with running(small(cluster_text(3)), Bank) as cluster:
         await pay(cluster, "a")
@@ -244,7 +266,7 @@ async def test_clean_stops_under_load_leave_no_write_to_the_next_release(autojum
 
 async def test_rolling_deploy_of_a_harmless_edit_under_load_needs_no_step(autojump_clock, cluster_text):
     acknowledged = set()
-    async with running(small(cluster_text(3)), Bank) as cluster:
+    async with running(small(cluster_text(3), away_bytes=1 << 20), Bank) as cluster:
         async with trio.open_nursery() as nursery:
             for name in cluster.config.names:
                 nursery.start_soon(keep_paying, cluster, name, acknowledged)
