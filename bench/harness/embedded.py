@@ -41,8 +41,9 @@ class Count:
     """The commands of one load of one process."""
 
     def __init__(self, load: SimpleNamespace) -> None:
-        self.keys = cycle(load.keys.encode().split())
-        self.value = b"v" * load.value_bytes
+        keys = load.keys.encode().split()
+        self.keys = cycle(keys)
+        self.values = cycle([os.urandom(load.value_bytes) for _ in keys])
         self._first_ns = time.perf_counter_ns() + round(load.warmup_s * 1e9)
         self._last_ns = self._first_ns + round(load.seconds * 1e9)
         self._took_us: list[int] = []
@@ -127,12 +128,12 @@ def _opening(library: str, way: str, number: int, ports: list[int], directory: P
 
 def _call_of(library: str, handle: Any, count: Count, size: int) -> Callable[[], Any]:
     """Return a function that makes the next call, with `size` commands."""
-    keys, value = count.keys, count.value
+    keys, values = count.keys, count.values
     if library == "object":
-        return lambda: handle.put(next(keys), value)
+        return lambda: handle.put(next(keys), next(values))
     if size == 1:
-        return lambda: handle.propose((key := next(keys)) + value, writes=(key,))
-    return lambda: handle.propose_many([(key + value, (key,)) for key in islice(keys, size)])
+        return lambda: handle.propose((key := next(keys)) + next(values), writes=(key,))
+    return lambda: handle.propose_many([(key + next(values), (key,)) for key in islice(keys, size)])
 
 
 def _first_call(library: str, handle: Any) -> Any:
@@ -246,7 +247,7 @@ def _put(put: Callable[..., None], count: Count, over: threading.Semaphore) -> N
         else:
             over.release()
 
-    put(next(count.keys), count.value, callback=done)
+    put(next(count.keys), next(count.values), callback=done)
 
 
 def main(library: str, way: str, number: str, ports: str, directory: str) -> None:

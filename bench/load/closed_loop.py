@@ -23,6 +23,7 @@ import hiredis
 from epaxos.bench.load.open_loop import Connect
 from epaxos.bench.load.resp import pack
 from epaxos.bench.load.tally import REASONS_MAX
+from epaxos.bench.load.values import random_values
 from epaxos.runtime import system
 
 SET: Final = "SET KEY VALUE"
@@ -61,11 +62,6 @@ class ClosedLoad:
     """The number of keys from which all clients draw. With 0 each client has its own."""
     via: str = "socket"
     """Or `client` for the native client, or the method of an embedded replica: `propose`, `propose_many`."""
-
-    @property
-    def value(self) -> bytes:
-        """The value of every command."""
-        return b"v" * self.value_bytes
 
 
 @dataclass(kw_only=True)
@@ -117,11 +113,15 @@ class RedisSpeech:
     """Commands in Redis's protocol."""
 
     def __init__(self, number: int, load: ClosedLoad) -> None:
-        given = {"KEY": HOT_KEY, "VALUE": load.value}
-        commands = [pack(*(given.get(word, word) for word in each.split())) for each in load.command.split(";")]
-        model = b"".join(commands)
-        self._each_bytes = len(model)
-        self._ahead = b"".join([model.replace(HOT_KEY, key) for key in keys(number, load)])
+        commands = [each.split() for each in load.command.split(";")]
+        values = random_values(load.value_bytes)
+
+        def encoded(key: bytes) -> bytes:
+            given = {"KEY": key, "VALUE": next(values)}
+            return b"".join([pack(*(given.get(word, word) for word in words)) for words in commands])
+
+        self._each_bytes = len(encoded(HOT_KEY))
+        self._ahead = b"".join(map(encoded, keys(number, load)))
         self._at = 0
         self._reader = hiredis.Reader(notEnoughData=...)
         self._each_replies = len(commands)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from epaxos.bench.load.closed_loop import GET, ClosedLoad, keys
+from epaxos.bench.load.values import random_values
 
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 _ACK = _END_STREAM = 0x1
@@ -140,9 +141,12 @@ class EtcdSpeech(_Calls):
 
     def __init__(self, number: int, load: ClosedLoad) -> None:
         super().__init__()
-        method, value = (b"Range", b"") if load.command == GET else (b"Put", _field(2, load.value))
-        self._bodies = [_message(_field(1, key) + value) for key in keys(number, load)]
-        self._headers = _headers(method)
+        is_read = load.command == GET
+        values = random_values(load.value_bytes)
+        self._bodies = [
+            _message(_field(1, key) + (b"" if is_read else _field(2, next(values)))) for key in keys(number, load)
+        ]
+        self._headers = _headers(b"Range" if is_read else b"Put")
 
     def ask(self, count: int) -> bytes:
         """As `Speech.ask`."""

@@ -10,20 +10,22 @@ from pathlib import Path
 import trio
 
 from epaxos.bench.load.closed_loop import Closed, ClosedLoad, keys
+from epaxos.bench.load.values import random_values
 from epaxos.client import Client
 from epaxos.errors import EpaxosError
 
 
 async def run_native(sites: Sequence[tuple[Path, str]], load: ClosedLoad) -> Closed:
     """Run a load at these (cluster file, replica) and return its outcome."""
-    result, value = Closed(seconds=load.seconds), load.value
+    result = Closed(seconds=load.seconds)
+    values = random_values(load.value_bytes)
     drawn = [cycle(keys(number, load)) for number in range(load.clients)]
     first_s, began_s = time.perf_counter() + load.warmup_s, time.thread_time()
 
     async def write(client: Client, own: Iterator[bytes]) -> None:
         while (sent_s := time.perf_counter()) < first_s + load.seconds:
             try:
-                await client.set(next(own), value)
+                await client.set(next(own), next(values))
             except EpaxosError as error:
                 result.errors[type(error).__name__] += 1
                 continue

@@ -26,6 +26,7 @@ from epaxos.bench.load.open_loop import STOPS_WITHIN_S, Site, Wire
 from epaxos.bench.load.resp import pack
 from epaxos.bench.load.schedule import Arrival, Kind, Shape
 from epaxos.bench.load.tally import failure_of
+from epaxos.bench.load.values import random_values
 
 TICK_US: Final = 1_000
 FROM_PER_S: Final = 200
@@ -88,13 +89,13 @@ class Pipelines:
         """The connections with unsent bytes."""
         self._agenda: list[tuple[int, _Pipeline, int, bytes]] = []
         """(time, connection, number of commands, bytes) of each write, the next one last."""
-        value = b"v" * shape.value_bytes
+        values = random_values(shape.value_bytes)
         for site in sites:
             pipelines, ask = [_Pipeline(site) for _ in site.plan], site.dialect().ask
             ticks = groupby(sorted(chain(*site.plan), key=itemgetter(0)), lambda each: -(-each.at_us // TICK_US))
             for (tick, due), pipeline in zip(ticks, cycle(pipelines)):
                 arrivals = list(due)
-                data = b"".join([ask(each.keys, None if each.kind is Kind.READ else value) for each in arrivals])
+                data = b"".join([ask(each.keys, None if each.kind is Kind.READ else next(values)) for each in arrivals])
                 pipeline.arrivals += arrivals
                 self._agenda.append((tick * TICK_US, pipeline, len(arrivals), data))
             self._pipelines += pipelines
