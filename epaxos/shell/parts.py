@@ -44,6 +44,7 @@ from epaxos.machines.release import differences
 from epaxos.membership.changes import Changes
 from epaxos.membership.role import Joining, Membership
 from epaxos.membership.settings import SharedSettings
+from epaxos.net.compression import HAS_ZSTD
 from epaxos.net.inbox import Inbox
 from epaxos.net.loop import open_loop
 from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
@@ -428,6 +429,7 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
         newest=SCHEMA_VERSION,
         machine=owner.machine[:MAX_NAME_CHARS],
         address=str(config.replica(owner.replica).peer),
+        expands_zstd=HAS_ZSTD,
     )
 
 
