@@ -5,7 +5,7 @@
 
 A node outlives its *incarnations* (`incarnation.py`). An incarnation ends when the replica has fetched a snapshot, or
 must fetch one, since a running state machine is never reloaded. The next one then gets a new machine from the factory.
-Without a factory, the first incarnation that has used the machine is the last.
+Without a factory, the first incarnation that has used the machine is the last that serves.
 """
 
 from __future__ import annotations
@@ -98,6 +98,8 @@ class Node:
         self._replica: Replica | None = None
         self._handover: Handover | None = None
         """For a program's own machine with `save`: takes the snapshots that a stop or an edited peer needs."""
+        self._is_spent = False
+        """True if the only machine was used in an earlier incarnation. The node then only fetches a snapshot."""
         self._has_begun = trio.Event()
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The incarnation that takes clients, with the nursery of its ports."""
@@ -188,6 +190,7 @@ class Node:
         # 2. Tell the peers. If too few voters stay, they begin no further pop, nor a call of an object.
         if self._serving is not None:
             self._serving[0].announce(is_stopping=True)
+            self._serving[0].next_stop.unpark_all()
         # 3. Leave nothing behind that the next start or a peer would have to wait for.
         if save is not None:
             await save()
@@ -257,7 +260,7 @@ class Node:
             await self._run(incarnation)
             return False
         except StateFetched as error:
-            is_used = incarnation.has_used_machine
+            is_used = incarnation.has_used_machine or self._is_spent
             if is_used and not self._has_factory:
                 raise
             self._log.event("joining" if isinstance(error, Joined) else "state_fetched", str(error))
@@ -266,7 +269,9 @@ class Node:
         except OtherCode as error:
             is_used = incarnation.has_used_machine
             if is_used and not self._has_factory:
-                raise refusal(error, is_alone=True) from None  # it cannot load the snapshot of a peer
+                if isinstance(machine, DescribedMachine):
+                    raise refusal(error, is_alone=True) from None  # it cannot load the snapshot of a peer
+                self._is_spent = True  # without the fetch, each start would use its machine and meet the same write
             other_code = copy.copy(error)  # without the traceback, which holds the state
             other_code.machine = cast(StateMachine, machine) if is_used and incarnation.joining.read_replica else None
             self._start_over(other_code)

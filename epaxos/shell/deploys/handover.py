@@ -181,7 +181,7 @@ class Handover:
                 if self._driver.is_closed:
                     return
                 before = facts_of(self._driver)
-                if not (before.is_voter and before.has_state) or before.declines_snapshot:
+                if not (before.has_state and (before.is_voter or self._is_helped(before))) or before.declines_snapshot:
                     return
                 self._deploy.stop(before)
                 await self._await_stopped()
@@ -191,6 +191,11 @@ class Handover:
                 if not (has_done_its_part or facts.is_on_disk):
                     text = "its last calls are in no snapshot: another release needs the snapshot of a peer"
                     self._replica.events.event("stopped_unsaved", text)
+
+    def _is_helped(self, facts: Facts) -> bool:
+        """True if this read replica needs a checkpoint, and the voters will propose one for it. See `Facts.asked`."""
+        is_own = not isinstance(self._driver.machine, ReleasedMachine)
+        return is_own and facts.cluster_version >= RELEASES_SINCE and not facts.is_on_disk
 
     async def _await_stopped(self) -> None:
         self._wake()

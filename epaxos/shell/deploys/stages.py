@@ -148,9 +148,7 @@ class Deploy:
             request = self._request = Ask.DRAIN
         if self._request is None and self.stage is not Stage.STOPPED:
             request = self._request = due.switch if self.stage is Stage.OPEN else self._step_stop(facts)
-        # A learner gets only the regular snapshots, since it might never catch up.
-        asked = max((each.report.awaited_checkpoint for each in facts.others if each.away_s is None), default=0)
-        awaited = max(self.awaited, asked if facts.is_voter and facts.has_state and not facts.has_failed else 0)
+        awaited = max(self.awaited, facts.asked if facts.is_voter and facts.has_state and not facts.has_failed else 0)
         wake_s = self._deadline_s if self.stage in _STOPPING and facts.now_s < self._deadline_s else math.inf
         if self.stage is Stage.DRAINING and self._awaits_calls(facts):
             wake_s = min(wake_s, self._began_s + CALLS_S)

@@ -8,37 +8,13 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.apply.releases import RUNS_MAX
+from epaxos.engine.apply.releases import RECORDED_SINCE, RUNS_MAX
 from epaxos.engine.snapshot.merger import Merger
 from epaxos.messages import FetchAny
+from tests.support.bank import Bank, Greedy, kill, paid, pay
 from tests.support.cluster import running, small, until
 
 pytestmark = [pytest.mark.trio, pytest.mark.quick]
-
-
-class Bank(epaxos.VersionedMachine):
-    """A command is the name of a payment of 100."""
-
-    fee = 2
-
-    def __init__(self):
-        self.paid = {}
-
-    def apply(self, command):
-        if command == b"?":
-            return json.dumps(self.paid).encode()
-        self.paid[command.decode()] = 100 - self.fee
-        return b"OK"
-
-    def save(self):
-        return [json.dumps(self.paid, sort_keys=True).encode()]
-
-    def load(self, chunks):
-        self.paid = json.loads(b"".join(chunks))
-
-
-class Greedy(Bank):
-    fee = 9
 
 
 class Tidied(Bank):
@@ -51,14 +27,6 @@ class Second(Bank):
     @property
     def fee(self):
         return 9 if self.version_in_force >= 2 else 2
-
-
-async def pay(cluster, payment, name="CA"):
-    return await cluster.replicas[name].propose(payment.encode(), writes=[payment.encode()])
-
-
-async def paid(cluster, name="CA"):
-    return json.loads(await cluster.replicas[name].read(b"?", retry_s=30))
 
 
 async def start(cluster, machine, *names, **options):
@@ -153,6 +121,81 @@ async def test_write_that_was_acknowledged_just_before_a_crash_is_not_rewritten(
         assert await paid(cluster) == {"a": 98}
 
 
+@pytest.mark.parametrize("has_heard", [False, True])
+async def test_write_that_no_voter_has_recorded_is_not_rewritten(autojump_clock, cluster_text, has_heard):
+    """Without `has_heard`, IR has not even voted for it. It must not run it, and give its state to the others."""
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        cluster._machine_for = lambda name: cluster._make
+        names = cluster.config.names
+        await cluster.replicas["CA"].barrier()
+        if not has_heard:
+            cluster.disks["IR"].stick()
+        await pay(cluster, "a")
+        await kill(cluster)
+        for _ in range(2):
+            await start(cluster, Greedy, *names)
+            await until(lambda: len(cluster.failures) >= 2)
+            assert all("another release" in str(each) for each in cluster.failures.values())
+            await kill(cluster)
+            cluster.failures.clear()
+        assert not await start(cluster, Bank, *names)
+        assert await paid(cluster) == {"a": 98}
+
+
+async def test_instance_that_meets_its_unrecorded_write_fetches_for_its_next_start(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        await pay(cluster, "a", "IR")
+        await kill(cluster, "IR")
+        cluster._make = Greedy
+        cluster.launch("IR")
+        await until(lambda: cluster.failures)
+        assert isinstance(cluster.failures.pop("IR"), epaxos.StateFetched)
+        assert not await start(cluster, Greedy, "IR")
+        assert await paid(cluster, "IR") == {"a": 98}
+
+
+async def test_crash_and_edit_cost_one_fetch_while_the_peers_write_on(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), away_bytes=1 << 20), Bank) as cluster, trio.open_nursery() as nursery:
+        cluster._machine_for = lambda name: cluster._make
+        await kill(cluster, "IR")
+        nursery.start_soon(keep_paying, cluster, "CA", set())
+        await start(cluster, Tidied, "IR")
+        await trio.sleep(3)
+        await kill(cluster, "IR")
+        assert not await start(cluster, Tidied, "IR") and await paid(cluster, "IR")
+        assert len(cluster.events("IR", "other_code")) == 1
+        nursery.cancel_scope.cancel()
+
+
+async def test_directory_that_the_last_release_can_open_has_no_record(autojump_clock, cluster_text, monkeypatch):
+    """That release would not renew it, so it would refuse the code that has run the log since."""
+    for module in "shell.parts", "testing.virtual.disk":
+        monkeypatch.setattr(f"epaxos.{module}.SCHEMA_VERSION", RECORDED_SINCE - 1)
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        monkeypatch.undo()
+        await pay(cluster, "a")
+        await crash(cluster)
+        assert not await start(cluster, Tidied, "CA")
+        assert cluster.replicas["CA"].finish_upgrade() == ""
+        await until(lambda: cluster.replicas["CA"].cluster_version == RECORDED_SINCE)
+        await pay(cluster, "b")
+        await kill(cluster)
+        assert "another release" in await start(cluster, Bank, "CA")
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_edited_read_replica_starts_although_the_voters_rest(autojump_clock, cluster_text, is_killed):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        cluster.add("RR")
+        assert not await start(cluster, Bank, "RR", read_replica=True)
+        await pay(cluster, "a")
+        await trio.sleep(1)
+        await cluster.stop("RR", cancel=is_killed)
+        assert not await start(cluster, Greedy, "RR", read_replica=True)
+        assert json.loads(await cluster.replicas["RR"].read(b"?", stale=True)) == {"a": 98}
+        assert bool(cluster.events("RR", "other_code")) == is_killed
+
+
 @pytest.mark.parametrize("has_factory", [False, True])
 async def test_edited_replica_starts_from_the_snapshot_of_a_peer(autojump_clock, cluster_text, has_factory):
     async with running(small(cluster_text(3)), Bank) as cluster:
@@ -214,7 +257,7 @@ async def test_other_machine_version_replays_and_hides_no_later_edit_of_the_firs
 @pytest.mark.parametrize("way", ["ignore_snapshot", "older log"])
 async def test_any_release_replays_on_request_and_without_a_record(autojump_clock, cluster_text, monkeypatch, way):
     if way == "older log":
-        monkeypatch.setattr("epaxos.engine.apply.releases.Releases.begin", lambda self, first_scc: {})
+        monkeypatch.setattr("epaxos.engine.apply.releases.Releases.begin", lambda *_: {})
     async with running(small(cluster_text(1)), Bank) as cluster:
         await pay(cluster, "a")
         await crash(cluster)
