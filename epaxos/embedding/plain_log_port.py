@@ -7,14 +7,17 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
 from epaxos import cbor
+from epaxos.command import Command
 from epaxos.config.security import UserConfig
 from epaxos.embedding.consumer_port import LOG, key_in
 from epaxos.embedding.lag import is_any
-from epaxos.embedding.object_port import ObjectPort
-from epaxos.errors import ProtocolError, Rejected
+from epaxos.embedding.object_port import SEVERAL, ObjectPort, calls_in
+from epaxos.errors import ProtocolError, Rejected, Unknown
+from epaxos.machines.opaque import opaque_command
 from epaxos.replica import Replica
 from epaxos.sessions.bare import BareSession
 from epaxos.sessions.session import Opener
+from epaxos.sessions.stamps import Applied, check_number
 
 APPEND: Final = b"append"
 """The signature of a call that is for a plain log."""
@@ -33,12 +36,12 @@ class PlainLogPort(ObjectPort):
             case _ if not user.prefixes:
                 return ""
             case [b"EPAXOS", b"CALL", _, _, _, b"INVOKE", call, signature, _]:
-                key, _ = _appended(call, signature)
+                keys = [_appended(*each)[0] for each in calls_in(call, signature)]
             case [command, *_] if command == LOG:
-                key = key_in(args)
+                keys = [key_in(args)]
             case _:
                 return ""
-        is_allowed = key is not None and key.startswith(user.prefixes)
+        is_allowed = all(key is not None and key.startswith(user.prefixes) for key in keys)
         return "" if is_allowed else f"user {user.name} must name a key that begins with one of its prefixes"
 
     @asynccontextmanager
@@ -64,8 +67,29 @@ class _Appender(NamedTuple):
         raise Rejected("malformed", _NOT_AN_APPEND)
 
     async def write(self, call: bytes, signature: bytes, session: BareSession, number: int) -> bytes:
-        key, payload = _appended(call, signature)
-        return await session.propose(payload, writes=() if key is None else (key,), number=number)
+        entries = [_appended(*each) for each in calls_in(call, signature)]
+        check_number(number + len(entries) - 1)
+        commands = [
+            session.stamp(opaque_command(payload, writes=() if key is None else (key,)), number + at)
+            for at, (key, payload) in enumerate(entries)
+        ]
+        if signature != SEVERAL:  # it may share a submission with the appends of other workers
+            return await self.replica.dispatcher.ask(commands[0])
+        await self._append_all(commands)
+        return b""
+
+    async def _append_all(self, commands: list[Command]) -> None:
+        """Raises Rejected only if no entry was added. After Unknown, the worker sends all again under their numbers."""
+        pieces = self.replica.dispatcher.pack_many(commands)
+        for packed, _ in pieces:
+            if isinstance(packed, Rejected):
+                raise packed
+        outcomes = await self.replica.dispatcher.ask_many(pieces)
+        errors = [each for each in outcomes if not isinstance(each, bytes | Applied)]
+        if len(errors) == len(outcomes) and all(isinstance(each, Rejected) for each in errors):
+            raise errors[0]
+        if errors:
+            raise Unknown(f"{len(errors)} of {len(outcomes)} entries have no result: {errors[0]}")
 
 
 def _appended(call: bytes, signature: bytes) -> tuple[bytes | None, bytes]:

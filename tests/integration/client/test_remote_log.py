@@ -16,9 +16,11 @@ import epaxos
 from epaxos import LogTruncated, PlainLog, Rejected, ResponseError, cbor
 from epaxos.client.link import encode
 from epaxos.config.security import Secret, UserConfig
-from epaxos.embedding import admin_port, consumer_port
+from epaxos.embedding import admin_port, consumer_port, plain_log_port
 from epaxos.embedding.log_pages import RemotePage
 from epaxos.engine.apply.log_position import Position
+from epaxos.packing import cut_packed
+from epaxos.shell.calls.dispatcher import Dispatcher
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import MakeConfig
 from tests.support.client_ports import Ports
@@ -213,6 +215,64 @@ async def test_appends_and_a_consumer_of_a_key_count_once_through_crashes(
         nursery.start_soon(write)
         assert await payloads(log.log(key=b"k"), len(sent)) == sent
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_concurrent_appends_share_requests_and_count_once_through_crashes(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    async def crash() -> None:
+        for name in sites.cluster.config.names:
+            await trio.sleep(rng.uniform(0, 0.2))
+            await sites.cluster.stop(name, cancel=True)
+            await trio.sleep(rng.uniform(0, 1))
+            await sites.start(name)
+
+    async def write(key: bytes) -> None:
+        for number in range(10):
+            await log.append(b"%d" % number, key=key)
+
+    requests, write_request = [], plain_log_port._Appender.write
+    monkeypatch.setattr(plain_log_port._Appender, "write", lambda *given: requests.append(1) or write_request(*given))
+    rng, keys = Random(seed), [b"%d" % number for number in range(60)]
+    async with sites.worker(timeout_s=300) as log:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(crash)
+            for key in keys:
+                nursery.start_soon(write, key)
+        entries = [(*entry.keys, int(entry.payload)) async for entry in log.log(follow=False)]
+    assert sorted(entries, key=lambda each: int(each[0])) == [(key, number) for key in keys for number in range(10)]
+    assert len(requests) < len(entries) / 4
+
+
+async def test_appends_of_a_request_that_is_partly_rejected_count_once(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def partly(dispatcher: Dispatcher, pieces: list[Any]) -> list[Any]:
+        monkeypatch.setattr(Dispatcher, "ask_many", ask_many)
+        ((packed, count),) = pieces
+        return [*await ask_many(dispatcher, [(cut_packed(packed, 0, count - 1), count - 1)]), Rejected("no_room", "")]
+
+    ask_many, sent = Dispatcher.ask_many, [b"%02d" % number for number in range(20)]
+    async with sites.worker() as log:
+        monkeypatch.setattr(Dispatcher, "ask_many", partly)
+        async with trio.open_nursery() as nursery:
+            for payload in sent:
+                nursery.start_soon(log.append, payload)
+        assert sorted([entry.payload async for entry in log.log(follow=False)]) == sent
+        assert Dispatcher.ask_many is ask_many
+
+
+async def test_forbidden_append_among_concurrent_ones_fails_alone(autojump_clock: MockClock, sites: Sites) -> None:
+    async def append(key: bytes) -> None:
+        with nullcontext() if key.startswith(b"cart:") else pytest.raises(ResponseError, match="NOPERM"):
+            await shop.append(b"x", key=key)
+
+    keys = [b"cart:%02d" % number for number in range(20)]
+    async with sites.worker(user="shop") as shop, trio.open_nursery() as nursery:
+        for key in *keys[:10], b"salary", *keys[10:]:
+            nursery.start_soon(append, key)
+    assert sorted([entry.keys[0] async for entry in sites.cluster.replicas["CA"].log(follow=False)]) == keys
 
 
 @pytest.mark.parametrize("key", [None, b"k"])

@@ -13,6 +13,7 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import pack_commands, unpack_commands
 from epaxos.sessions.stamps import (
     RESULT_BYTES,
+    WIDE_CALLS,
     WINDOW,
     Ended,
     Numbers,
@@ -104,6 +105,16 @@ def test_a_long_result_is_not_kept_and_its_command_takes_effect_once_all_the_sam
         sessions.keep(Stamp(S, 1, 0), bytes(size))
         assert isinstance(sessions.judge(Stamp(S, 1, 0)), bytes if kept else Unknown)
         assert len(sessions.save()) <= RESULT_BYTES + 100
+
+
+def test_a_wide_session_keeps_a_long_result_for_each_of_its_calls() -> None:
+    stamp = Stamp(S.as_wide(), 1, 0)
+    for size, kept in ((WIDE_CALLS * RESULT_BYTES, True), (WIDE_CALLS * RESULT_BYTES + 1, False)):
+        sessions = Sessions()
+        sessions.open(Opening(stamp.session, fifo=False))
+        sessions.load(sessions.save())
+        assert sessions.judge(stamp) is None and sessions.keep(stamp, bytes(size)) == kept
+        assert isinstance(sessions.judge(stamp), bytes if kept else Unknown)
 
 
 @given(st.permutations([(1, 0), (2, 0), (3, 1), (4, 0), (5, 3), (6, 2)]))
