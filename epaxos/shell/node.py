@@ -32,6 +32,7 @@ from epaxos.replica import Replica
 from epaxos.runtime import system, threads
 from epaxos.runtime.long_calls import reporting
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.runtime.sigterm import before_sigterm
 from epaxos.shell.deploys.handover import Handover
 from epaxos.shell.deploys.other_code import await_remedy, refusal, vote_despite
 from epaxos.shell.driver import Driver
@@ -104,6 +105,7 @@ class Node:
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The incarnation that takes clients, with the nursery of its ports."""
         self._guests: list[Guest] = []
+        self._signals = ExitStack()
         self._is_stopping = False
         self._has_stopped = False
         self._ending = trio.Event()
@@ -119,6 +121,7 @@ class Node:
             self._log.event("development_only", f"on {system.NAME} a replica is for development: {system.LACKING}")
         async with AsyncExitStack() as stack:
             stack.enter_context(threads.keeping())
+            stack.enter_context(self._signals)
             address = self.live.config.replica(setup.name).http
             self._subject = await stack.enter_async_context(serving_http(setup.name, address, self._log))
             try:
@@ -171,11 +174,23 @@ class Node:
 
     # -- the stop
 
-    async def stop(self, *, drain: Step | None = None, save: Step | None = None) -> None:
+    def stop_at_sigterm(self, timeout_s: float, *, drain: Step | None = None, save: Step | None = None) -> None:
+        """Have SIGTERM wait for `stop`, but not for a call of the machine that has run for half of `timeout_s`."""
+
+        async def stop() -> None:
+            if not self._has_stopped:
+                await self.stop(drain=drain, save=save, is_dying=True)
+            self._log.close()  # the process is about to die, with the thread that writes the lines
+
+        self._signals.enter_context(before_sigterm(stop, timeout_s / 2))
+
+    async def stop(self, *, drain: Step | None = None, save: Step | None = None, is_dying: bool = False) -> None:
         """Take the steps of a clean stop. The replica votes until the block of `running` ends.
 
         A replicated object passes `drain`, which ends its calls, and `save`, which has its last snapshot taken. A
         replica that is cancelled takes no step, so its peers treat it as after a crash. `stop.py` has the reasons.
+
+        A program that `is_dying` of a signal still makes calls. It keeps its sessions, or those calls would raise.
         """
         if self._replica is None or trio.current_effective_deadline() == -math.inf:
             return
@@ -186,7 +201,8 @@ class Node:
             await self._serving[0].front_ends.drain()
         if drain is not None:
             await drain()
-        await self._replica._close_sessions()
+        if not is_dying:
+            await self._replica._close_sessions()
         # 2. Tell the peers. If too few voters stay, they begin no further pop, nor a call of an object.
         if self._serving is not None:
             self._serving[0].announce(is_stopping=True)
@@ -326,6 +342,7 @@ class Node:
             self._replica = Replica(driver, self)
             if driver.hosted is not None and driver.hosted.release is not None:
                 self._handover = Handover(self._replica, SAVE_MAX_S)
+                self.stop_at_sigterm(SAVE_MAX_S)
             self._has_begun.set()
         if self._has_factory:
             self._replica._attach(driver)

@@ -246,6 +246,41 @@ def test_sigterm_is_a_clean_stop_under_an_event_loop(processes, cluster_text, li
     assert re.findall(r"total (\d+)", processes.logs()) == ["10", "30"]
 
 
+EDITED = """
+import os, signal, epaxos
+
+class Till(epaxos.StateMachine):
+    sales = b""
+
+    def apply(self, command):
+        self.sales += b"{price}"
+        return b"OK"
+
+    def save(self):
+        return [self.sales]
+
+    def load(self, chunks):
+        self.sales = b"".join(chunks)
+
+with epaxos.open_replica("one.toml", "CA", Till, data="CA") as replica:
+    replica.propose(b"sell", retry_s=30)
+    print("prices", sorted(set(replica.read(lambda till: till.sales.decode()))), flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
+    while True:
+        replica.propose(b"sell", retry_s=30)
+"""
+
+
+def test_sigterm_saves_a_machine_on_bytes_whose_program_writes_on(processes, cluster_text):
+    (processes.folder / "one.toml").write_text(cluster_text(1, ports=free_ports(2)))
+    for price in "12":
+        (processes.folder / "till.py").write_text(EDITED.format(price=price))
+        processes.start("CA", "till.py")
+        assert processes.running["CA"].wait(PATIENCE_S) == -signal.SIGTERM, processes.logs()
+    assert re.findall(r"prices (.*)", processes.logs()) == ["['1']", "['1', '2']"]
+    assert "Traceback" not in processes.logs()
+
+
 def test_the_fixture_of_the_page_works(repository, tmp_path):
     def blocks(page):
         return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / "how-to" / f"{page}.md").read_text())

@@ -1,4 +1,4 @@
-"""Makes SIGTERM a clean stop of the replicated objects in a program that has no handler of its own.
+"""Makes SIGTERM a clean stop of the replicas that need a last snapshot, in a program without a handler of its own.
 
 The process still dies of the signal, as it would have, but only after its replicas have had their last snapshot taken.
 The program runs on meanwhile. A second SIGTERM ends it at once, and so does a method that has run for too long, or
@@ -34,18 +34,14 @@ def before_sigterm(stop: Callable[[], Awaitable[None]], call_timeout_s: float) -
         _stops.pop(stop, None)
 
 
-@contextmanager
-def handling_sigterm() -> Iterator[None]:
-    """Install the handler for a block, unless the program has one. Only the main thread can."""
-    if _is_main() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+def install() -> None:
+    """Install the handler if a replica needs it, and the program has none. Only the main thread can."""
+    if _is_main() and _stops and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _on_sigterm)
-    try:
-        yield
-    finally:
-        _uninstall()
 
 
-def _uninstall() -> None:
+def uninstall() -> None:
+    """Remove the handler once no replica needs it."""
     if _is_main() and not _stops and signal.getsignal(signal.SIGTERM) is _on_sigterm:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
@@ -53,7 +49,7 @@ def _uninstall() -> None:
 def _after_fork() -> None:
     """A child has no replica."""
     _stops.clear()
-    _uninstall()
+    uninstall()
 
 
 system.after_fork(_after_fork)
