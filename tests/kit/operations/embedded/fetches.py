@@ -15,6 +15,7 @@ from epaxos.engine.snapshot.store import OLDEST, is_history
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.storage.interface import WriteBatch
 from tests.kit.operations.embedded.life import Life, driver_of, handle_of
+from tests.kit.operations.embedded.positions import may_lack_entries
 from tests.kit.operations.hosts import Host
 
 WRITE_BYTES: Final = 10_000
@@ -35,9 +36,11 @@ async def fill_the_log(life: Life, checkpoints: int) -> None:
 def fill_half(life: Life, host: Host) -> None:
     """Let the records that a host has now take about half of its disk.
 
-    Before `finish-upgrade`, a fetch replaces the log by as much as fits, so the disk of such a host stays large.
+    Before `finish-upgrade`, or across a gap that a limit has left, a fetch replaces the log by as much as fits. So the
+    disk of such a host stays large.
     """
-    if (driver := driver_of(handle_of(host))) is not None and driver.cluster_version >= MERGED_SINCE:
+    driver = driver_of(handle_of(host))
+    if driver is not None and driver.cluster_version >= MERGED_SINCE and not may_lack_entries(life):
         host.capacity_bytes = round(driver.store.used_bytes / life.rng.uniform(*USED_SHARES))
         life.tell(f"{host} has {driver.store.used_bytes} bytes on a disk of {host.capacity_bytes}")
 
