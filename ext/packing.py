@@ -1,6 +1,6 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
 # cython: binding=False, auto_pickle=False, infer_types=True
-"""The functions of `epaxos/packing.py` that loop over the entries of a packed buffer, and the codec of arguments."""
+"""The loops over packed commands: over their entries for `epaxos/packing.py`, and over their arguments and results."""
 
 from __future__ import annotations
 
@@ -661,3 +661,31 @@ def unpack_args(packed: bytes) -> list[bytes] | None:
         args.append(cut(source, at + 4, size))
         at += 4 + size
     return args if at == len(packed) else None
+
+
+# ----------------------------------------------------------------------------------------------------------- results
+
+
+def byte_sums(texts: list[bytes], high: bytes, low: bytes) -> bytes:
+    """Return a little-endian u32 for each text, which does not depend on the order of its bytes.
+
+    Each half is the low half of Adler-32 after a translation by its table: 1 plus the sum of the bytes, modulo 65,521.
+    """
+    if len(high) != 256 or len(low) != 256:
+        raise ValueError("translation table must be 256 characters long")
+    sums = blank(4 * len(texts))
+    for i in range(len(texts)):
+        store(octets(sums), 4 * i, 2, _byte_sum(texts[i], low))
+        store(octets(sums), 4 * i + 2, 2, _byte_sum(texts[i], high))
+    return sealed(sums)
+
+
+@cython.cfunc
+def _byte_sum(text: bytes, table: bytes) -> u64:
+    size: ssize = len(text)
+    source: Octets = octets(text)
+    translated: Octets = octets(table)
+    total: u64 = 1
+    for at in range(size):
+        total += translated[source[at]]
+    return total % 65_521

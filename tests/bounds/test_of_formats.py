@@ -42,17 +42,9 @@ def test_a_message_names_a_bounded_number_of_invalidators():
 
 
 def test_a_header_that_no_frame_can_hold_is_not_sent():
-    assert frames.py_encode_frame(validated(1))
+    assert frames.encode_frame(validated(1))
     with pytest.raises(ValueError, match="needs a header"):
-        frames.py_encode_frame(validated(messages.MAX_HEADER_BYTES // 4))
-
-
-def test_a_frame_arrives_whole_in_small_and_in_large_pieces():
-    frame = frames.py_encode_frame(messages.Part(number=1, part=1, parts=2, data=bytes(range(250)) * 100))
-    whole = frames.PyFrameReader(1 << 20).feed(frame)
-    for size in 100, 5_000:
-        reader = frames.PyFrameReader(1 << 20)
-        assert [each for at in range(0, len(frame), size) for each in reader.feed(frame[at : at + size])] == whole
+        frames.encode_frame(validated(messages.MAX_HEADER_BYTES // 4))
 
 
 def test_a_hello_and_its_verdict_are_bounded():

@@ -1,11 +1,16 @@
-"""The compiled checksums are those of zlib, which stored data and earlier releases have."""
+"""The checksums are those of zlib, which stored data and earlier releases have."""
 
 from __future__ import annotations
 
 import zlib
 from random import Random
 
-from epaxos.checksum import byte_sums, crc32, py_byte_sums
+import pytest
+
+from epaxos.checksum import crc32
+from tests.support.sources import forms
+
+FORMS = forms("packing")
 
 
 def test_every_length_alignment_and_start_gives_the_value_of_zlib() -> None:
@@ -17,10 +22,12 @@ def test_every_length_alignment_and_start_gives_the_value_of_zlib() -> None:
         assert crc32(part, start) == zlib.crc32(part, start)
 
 
-def test_byte_sums_equal_the_pure_ones_and_ignore_the_order_of_bytes() -> None:
-    rng = Random(1)
-    tables = rng.randbytes(256), rng.randbytes(256)
-    texts = [*map(rng.randbytes, range(1500)), b"\xff" * (40 << 20)]
-    assert byte_sums(texts, *tables) == py_byte_sums(texts, *tables)
+@pytest.mark.parametrize("form", FORMS)
+def test_byte_sums_are_halves_of_adler32_and_ignore_the_order_of_bytes(form: str) -> None:
+    rng, byte_sums = Random(1), FORMS[form].byte_sums
+    high, low = tables = rng.randbytes(256), rng.randbytes(256)
+    texts = [*map(rng.randbytes, range(0, 1500, 7)), b"\xff" * (40 << 20 if form == "compiled" else 1 << 16)]
+    halves = (zlib.adler32(text.translate(table)) & 0xFFFF for text in texts for table in (low, high))
+    assert byte_sums(texts, *tables) == b"".join(half.to_bytes(2, "little") for half in halves)
     assert byte_sums([b"ab"], *tables) == byte_sums([b"ba"], *tables) != byte_sums([b"aa"], *tables)
     assert byte_sums([], *tables) == b""

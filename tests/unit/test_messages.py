@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos import cbor, messages
+from epaxos._ext.messages import no_batch
 from epaxos.command import NOP, Batch, Command, Entry
 from epaxos.errors import ProtocolError
 from epaxos.ids import MAX_SLOT, BatchNumber, InstanceId
@@ -308,7 +309,7 @@ def test_a_message_that_extends_another_may_carry_the_same_payloads() -> None:
     class Longer(Commit):
         more: int = messages.wire(messages.NUMBER)
 
-    assert [messages.no_batch(Longer, tag) for tag in (0, 1)] == [None, NOP]
+    assert [no_batch(Longer, tag) for tag in (0, 1)] == [None, NOP]
 
 
 def test_bytes_that_no_field_names_are_refused() -> None:
@@ -341,20 +342,18 @@ def test_the_largest_part_of_a_snapshot_fits_into_a_frame() -> None:
     assert encode_frame(part)
 
 
-def decoded(version, header, raw):
-    try:
-        return repr(version(header, raw, N))
-    except ProtocolError as error:
-        return str(error)
-
-
 @given(data=st.data())
-def test_both_versions_encode_alike_and_decode_any_field_alike(data: st.DataObject) -> None:
+def test_a_message_with_any_other_field_is_refused_or_encoded_as_it_came(data: st.DataObject) -> None:
     message = data.draw(st.sampled_from(CLASSES).flatmap(any_of))
     header, raw = encode(message)
-    assert (header, raw) == messages.py_encode(message)
-    assert decoded(decode, header, raw) == decoded(messages.py_decode, header, raw) == repr(message)
+    assert repr(decode(header, raw, N)) == repr(message)
     array = cbor.loads(header)
     edge = st.sampled_from([-1, 0, 1, 2, N, 1 << 32, MAX_SLOT, MAX_SLOT + 1, 1 << 63, (1 << 64) - 1, True, None])
     array[data.draw(st.integers(0, len(array) - 1))] = data.draw(edge | st.lists(edge, min_size=3, max_size=N))
-    assert decoded(decode, cbor.dumps(array), raw) == decoded(messages.py_decode, cbor.dumps(array), raw)
+    try:
+        found = decode(cbor.dumps(array), raw, N)
+    except ProtocolError:
+        return
+    if found is not None:
+        assert encode(found) == (cbor.dumps(array), raw)
+        assert found == type(found)(**{name: getattr(found, name) for name, _ in kinds(type(found))})

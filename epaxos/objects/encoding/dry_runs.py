@@ -14,14 +14,14 @@ from typing import Any, NamedTuple, NoReturn
 
 import cbor2
 
+from epaxos._ext.encoder import Encoder
 from epaxos.objects.commands import array_of
 from epaxos.objects.encoding.converted import fields_reader
 from epaxos.objects.encoding.decoder import Decoder, Forms
-from epaxos.objects.encoding.encoder import PyEncoder
 from epaxos.objects.encoding.forms import CONVERTED, Form, Losses, UnknownType, unstored_reader
 from epaxos.objects.encoding.likeness import likenesses
 
-MakeEncoder = Callable[[Mapping[type, Form]], PyEncoder]
+MakeEncoder = Callable[[Mapping[type, Form]], Encoder]
 
 
 class HasFinalizer(Exception):

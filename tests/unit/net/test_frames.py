@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import struct
+import zlib
 
 import pytest
 from hypothesis import given, strategies as st
@@ -19,15 +21,14 @@ from epaxos.net.frames import (
     Control,
     Frame,
     FrameReader,
-    PyFrameReader,
     control,
     encode_control,
     encode_frame,
-    py_encode_frame,
     with_checksum,
 )
 from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Nack, PreAccept, ValidateOK
+from tests.support.sources import interpreted
 
 ID = InstanceId(0, 9, 2)
 BATCH = Batch.of(BatchNumber(2, 1, 1), pack_commands(bytes(16), [(Entry(1, 0, b"key", b"value" * 20),)]))
@@ -141,11 +142,17 @@ def read(reader, pieces):
     cuts=st.lists(st.integers(0, 400), max_size=12),
     flips=st.lists(st.tuples(st.integers(0, 200), st.integers(1, 255)), max_size=2),
 )
-def test_both_versions_write_the_same_frames_and_read_any_stream_alike(checksums, cuts, flips):
+def test_compiled_and_interpreted_code_write_the_format_and_read_any_stream_alike(checksums, cuts, flips):
     frames = [encode_frame(each, checksums) for each in MESSAGES]
-    assert frames == [py_encode_frame(each, checksums) for each in MESSAGES]
+    pure = interpreted("frames")
+    assert frames == [pure.encode_frame(each, checksums) for each in MESSAGES]
+    for frame, (header, raw) in zip(frames, map(encode, MESSAGES), strict=True):
+        bare = struct.pack("<IH", 2 + len(header) + len(raw), len(header)) + header + raw
+        assert frame == bare + struct.pack("<I", zlib.crc32(bare)) * checksums
     stream = bytearray(b"".join(frames))
     for at, bits in flips:
         stream[at % len(stream)] ^= bits
     pieces = [bytes(stream[start:end]) for start, end in itertools.pairwise([0, *sorted(cuts), len(stream)])]
-    assert read(FrameReader(300, checksums=checksums), pieces) == read(PyFrameReader(300, checksums=checksums), pieces)
+    assert read(FrameReader(300, checksums=checksums), pieces) == read(
+        pure.FrameReader(300, checksums=checksums), pieces
+    )

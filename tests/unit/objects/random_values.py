@@ -11,6 +11,8 @@ from fractions import Fraction
 from pathlib import PurePosixPath
 from uuid import UUID
 
+from tests.support.sources import interpreted
+
 CONVERTERS = {PurePosixPath: (str, PurePosixPath)}
 SIZES = (0, 1, 7, 23, 24, 95, 255, 256, 65_535, 65_536)
 ZONES = (None, UTC, timezone(timedelta(hours=1)), timezone(timedelta(minutes=-90), "odd"))
@@ -90,3 +92,8 @@ def shown(value, seen=None):
     if isinstance(value, list | tuple | deque):
         return type(value), [shown(item, seen) for item in value]
     return type(value), repr(value)
+
+
+def by_items(forms):
+    """Return an interpreted encoder that takes no short way through the fields of a record."""
+    return interpreted("encoder").Encoder({kind: form._replace(fields=()) for kind, form in forms.items()}, TypeError)

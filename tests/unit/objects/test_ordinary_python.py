@@ -11,7 +11,6 @@ import pytest
 
 import epaxos
 from epaxos.objects.commands import array_of
-from epaxos.objects.encoding.encoder import PyEncoder
 from epaxos.objects.encoding.foresight import readable, unreadable, unsaveable
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import raised, result_of
@@ -19,6 +18,7 @@ from epaxos.objects.schema import schema_of
 from epaxos.objects.state import ObjectState
 from epaxos.objects.values import UnknownType
 from epaxos.testing import MachineFault, check_replicated
+from tests.unit.objects.random_values import by_items
 
 SOURCE = """
 from dataclasses import KW_ONLY, InitVar, dataclass, field
@@ -131,7 +131,7 @@ def test_two_features_survive(release, head, names):
     expected = [plain(getattr(thing, name)) for name in names]
     for name in ("second", "third"):
         getattr(thing, name, None)
-    assert schema.codec.encode(thing) == PyEncoder(schema.codec.forms, TypeError).encode(thing) == before
+    assert schema.codec.encode(thing) == by_items(schema.codec.forms).encode(thing) == before
     call, _ = schema.methods["echo"].encode((thing,), {})
     result = result_of(schema.codec, cbor2.loads(ObjectMachine(old.Office).apply(array_of([call])))[0])
     snapshot = frozen(old, thing)

@@ -1,10 +1,9 @@
-"""The encoding of values: both encoders, the digest, and types that change between two releases of a program."""
+"""The encoding of values: its bytes, the digest, and types that change between two releases of a program."""
 
 # ruff: noqa: PYI024  # the tests make named tuples at run time
 
 import enum
-import importlib
-import importlib.util
+import zlib
 from collections import Counter, OrderedDict, deque, namedtuple
 from dataclasses import dataclass, make_dataclass
 from datetime import datetime, timedelta, timezone
@@ -14,13 +13,13 @@ from random import Random
 import cbor2
 import pytest
 
-from epaxos.objects.encoding.encoder import PIECE_BYTES, PyEncoder, TooLarge
+from epaxos._ext.encoder import PIECE_BYTES
 from epaxos.objects.values import Codec, UnknownType
-from tests.unit.objects.random_values import CONVERTERS, random_types, random_value, shown
+from tests.support.sources import forms
+from tests.unit.objects.random_values import CONVERTERS, by_items, random_types, random_value, shown
 
-ENCODERS = [pytest.param(PyEncoder, id="pure")]
-if importlib.util.find_spec("epaxos._ext.encoder"):
-    ENCODERS.append(pytest.param(importlib.import_module("epaxos._ext.encoder").Encoder, id="compiled"))
+FORMS = forms("encoder")
+ENCODERS = [pytest.param(module.Encoder, id=name) for name, module in FORMS.items()]
 
 
 @dataclass
@@ -46,15 +45,25 @@ def through(old, new, value, **options):
     return Codec([new], **options).loads(Codec([old]).dumps(value))
 
 
-@pytest.mark.parametrize("encoder", ENCODERS)
-def test_encode_copies_shared_values_up_to_its_limit(encoder):
-    stages, encode = [bytes(99), 1], encoder(CODEC.forms, TypeError).encode
+@pytest.mark.parametrize("module", FORMS.values(), ids=FORMS)
+def test_encode_copies_shared_values_up_to_its_limit(module):
+    stages, encode = [bytes(99), 1], module.Encoder(CODEC.forms, TypeError).encode
     for _ in range(7):
         stages = [stages, stages]
     data = cbor2.dumps(stages)
     assert encode(stages, len(data)) == (data, CODEC.digest(cbor2.loads(data)))
-    with pytest.raises(TooLarge):
+    with pytest.raises(module.TooLarge):
         encode(stages, len(data) - 1)
+
+
+@pytest.mark.parametrize("encoder", ENCODERS)
+def test_a_scalar_has_the_bytes_of_cbor2_and_their_length_and_crc_as_its_digest(encoder):
+    edges = [sign * ((1 << bits) + step) for bits in range(70) for step in (-1, 0, 1) for sign in (1, -1)]
+    floats = [0.0, -0.0, 1.5, 5e-324, 1e308, float("inf"), float("-inf"), float("nan")]
+    texts = [each for size in range(300) for each in (Random(size).randbytes(size), "x" * size, "é" * size)]
+    for value in (*edges, 23, 24, -24, -25, *floats, *texts, None, True, False):
+        data = cbor2.dumps(value)
+        assert encoder({}, TypeError).encode(value) == (data, len(data) << 32 | zlib.crc32(data))
 
 
 @pytest.mark.parametrize("encoder", ENCODERS)
@@ -63,7 +72,7 @@ def test_random_values_come_back_as_they_went_in_from_equal_bytes_and_digests(en
         rng = Random(seed)
         kinds = random_types(rng)
         codec, values = Codec(kinds, CONVERTERS), [random_value(rng, kinds) for _ in range(5)]
-        tried, pure = encoder(codec.forms, TypeError), PyEncoder(codec.forms, TypeError)
+        tried, pure = encoder(codec.forms, TypeError), by_items(codec.forms)
         assert tried.encode(values) == pure.encode(values)
         assert list(tried.encode_shared(values * 2)) == list(pure.encode_shared(values * 2))
         assert shown(codec.loads(tried.encode(values)[0])) == shown(values)
@@ -75,7 +84,7 @@ def test_spilled_pieces_add_up_to_the_same_bytes_and_digest(encoder):
     for value in (large, large.hex(), "é" * PIECE_BYTES, bytearray(large), dict.fromkeys(range(300), large[:2000])):
         pieces = []
         ((rest, digest),) = encoder(CODEC.forms, TypeError).encode_shared([[value, 1]], pieces.append)
-        assert pieces and (b"".join(pieces) + rest, digest) == PyEncoder(CODEC.forms, TypeError).encode([value, 1])
+        assert pieces and (b"".join(pieces) + rest, digest) == by_items(CODEC.forms).encode([value, 1])
 
 
 @pytest.mark.parametrize("encoder", ENCODERS)
