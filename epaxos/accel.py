@@ -1,13 +1,17 @@
-"""The choice between a compiled module and its pure-Python fallback.
+"""Which hot paths are compiled. `epaxos --version` says so.
 
-Every Cython module has a pure-Python fallback that means the same and passes the same tests. The compiled one is used
-if it was built, unless `EPAXOS_PURE=1` is set. `epaxos --version` says which is in use.
+A compiled module is used if it was built, unless `EPAXOS_PURE=1` is set. Most have one source in `ext/`, which Python
+otherwise interprets. The others have a twin in Python that passes the same tests, and `choose` picks one of the two.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+from functools import cache
+from importlib.machinery import ExtensionFileLoader
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, Final
 
 FORCED_PURE: Final = os.environ.get("EPAXOS_PURE", "") not in ("", "0")
@@ -27,15 +31,27 @@ def choose[T](module: str, name: str, pure: T) -> T:
     return pure if compiled is None else compiled
 
 
+@cache
+def _single_sources() -> dict[str, str]:
+    """Return "compiled" or "pure" for each `.py` of `ext/` that can be compiled, without importing it."""
+    (folder,) = importlib.import_module("epaxos._ext").__path__
+    names = {path.stem for path in Path(folder).glob("*.py")} - {"__init__", "raw"}
+    specs = {name: find_spec(f"epaxos._ext.{name}") for name in names}
+    return {
+        name: "compiled" if spec and isinstance(spec.loader, ExtensionFileLoader) else "pure"
+        for name, spec in specs.items()
+    }
+
+
 def in_use() -> dict[str, str]:
-    """Return module.name -> "compiled" or "pure" for everything chosen so far."""
-    return dict(_chosen)
+    """Return "compiled" or "pure" for each module with one source, and for each `module.name` chosen so far."""
+    return _single_sources() | _chosen
 
 
 def summary() -> str:
     """Return one word for people: compiled, pure or mixed."""
-    kinds = set(_chosen.values())
-    return kinds.pop() if len(kinds) == 1 else "mixed" if kinds else "pure"
+    kinds = set(in_use().values())
+    return kinds.pop() if len(kinds) == 1 else "mixed"
 
 
 def in_words() -> str:

@@ -10,11 +10,10 @@ from importlib.machinery import ExtensionFileLoader
 from importlib.util import find_spec
 from pathlib import Path
 
-SOURCES = [
-    path
-    for path in sorted((Path(__file__).parents[1] / "ext").iterdir())
-    if path.suffix in (".py", ".pyx") and path.stem not in ("__init__", "raw")
-]
+EXT = Path(__file__).parents[1] / "ext"
+_BY_NAME = {path.stem: path for pattern in ("*.py", "*.pyx") for path in sorted(EXT.glob(pattern))}
+SOURCES = [path for name, path in _BY_NAME.items() if name not in ("__init__", "raw")]
+"""What `setup.py` compiles."""
 
 
 def is_compiled(source: Path) -> bool:

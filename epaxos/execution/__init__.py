@@ -1,1 +1,4 @@
-"""The executors, which put decisions in order: by dependencies (`scc`), or by their index in one log (`total`)."""
+"""The executors, which put decisions in order: by their index in one log (`total`), or by dependencies.
+
+The second is a hot path, so it is `ext/scc.py`.
+"""

@@ -598,3 +598,12 @@ def test_the_executor_tracks_the_keys_of_a_large_batch_and_releases_them_after_e
     assert executor.decide([(A1, big, zero(2))]) == [[A1], [B2]]
     assert executor.contended(big.packed) == bytes(many)
     assert_nothing_left(executor, 2)
+
+
+@both
+def test_the_executor_keeps_the_keys_that_are_left_when_its_table_shrinks(version: Any) -> None:
+    executor, few = version(2), range(100_000, 100_020)
+    executor.learn(B1, write(*few))
+    executor.learn(A1, write(*range(10_000)))
+    assert executor.decide([(A1, write(*range(10_000)), (0, 1))]) == [[A1]]
+    assert executor.contended(run(*(((key, READ),) for key in (0, *few)))) == b"\0" + b"\1" * len(few)
