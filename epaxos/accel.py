@@ -61,3 +61,11 @@ def in_words() -> str:
         "pure": "its hot paths run as pure Python, which is slower",
         "mixed": "some of its hot paths run as pure Python, which is slower",
     }[summary()]
+
+
+def py_quick[T](cls: type[T]) -> type[T]:
+    """Mark a dataclass with slots, or a named tuple, that every turn creates. The compiled version makes it cheaper."""
+    return cls
+
+
+quick: Final = choose("values", "quick", py_quick)
