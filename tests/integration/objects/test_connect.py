@@ -385,3 +385,25 @@ def test_a_long_read_stays_at_its_replica_while_other_calls_move(
         finally:
             released.set()
         assert report.result() == 1 and len(runs) == 1
+
+
+def test_concurrent_calls_of_threads_and_of_asyncio_share_commands(file, monkeypatch):
+    async def main():
+        async with epaxos.connect(Desk, file) as desk:
+            while max(shared, default=0) < 2:  # the first calls may go alone, while their session is opened
+                drawn = await asyncio.gather(*map(desk.draw, "a" * 50))
+            cancelled = [asyncio.ensure_future(desk.count()) for _ in range(10)]
+            await asyncio.sleep(0)
+            assert all(each.cancel() for each in cancelled) and await desk.count() == max(drawn)
+        return max(drawn)
+
+    def counting(caller, session, number, calls, keys):
+        shared.append(len(calls))
+        return write_once(caller, session, number, calls, keys)
+
+    shared, write_once = [], Caller.write_once
+    monkeypatch.setattr(Caller, "write_once", counting)
+    count = asyncio.run(asyncio.wait_for(main(), WITHIN_S))
+    with epaxos.connect(Desk, file) as desk, ThreadPoolExecutor(50) as pool:
+        assert sorted(pool.map(desk.draw, "b" * 200)) == [*range(count + 1, count + 201)]
+    assert sum(shared) == count + 200
