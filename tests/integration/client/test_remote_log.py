@@ -251,7 +251,7 @@ async def test_appends_of_a_request_that_is_partly_rejected_count_once(
     async def partly(dispatcher: Dispatcher, pieces: list[Any]) -> list[Any]:
         monkeypatch.setattr(Dispatcher, "ask_many", ask_many)
         ((packed, count),) = pieces
-        return [*await ask_many(dispatcher, [(cut_packed(packed, 0, count - 1), count - 1)]), Rejected("no_room", "")]
+        return [*await ask_many(dispatcher, [(cut_packed(packed, 0, count - 1), count - 1)]), Rejected("no_memory", "")]
 
     ask_many, sent = Dispatcher.ask_many, [b"%02d" % number for number in range(20)]
     async with sites.worker() as log:
