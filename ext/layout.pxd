@@ -1,12 +1,9 @@
 """The layout of packed buffers and batches (epaxos/command.py) for compiled code: read in place, never unpacked.
 
-Everything here is inline. `framed` is the one gate: pointers into a packed buffer come from it, after it has found the
-lengths right. It says nothing about the entries: what has not been through `check_packed` needs its offsets bounded
-before use.
+Nothing here checks anything. A buffer must have passed `check_packed` before pointers into it are used.
 """
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
-from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
+from libc.stdint cimport uint8_t, uint16_t, uint32_t, uint64_t
 from libc.string cimport memcpy
 
 cdef extern from *:
@@ -43,13 +40,6 @@ cdef enum:
     READ = 0x01
     CONT = 0x02
     WHOLE = 0x04
-    RESERVED = 0x08
-    SESSION_OPEN_OP = 0xFD
-    BARRIER_OP = 0xFF
-
-    MAX_KEY_BYTES = 0xFFFF
-    MAX_ENTRIES = 1 << 16
-    MAX_PACKED_BYTES = 1 << 26
 
 
 cdef inline uint32_t load_u32(const unsigned char *p) noexcept nogil:
@@ -57,10 +47,6 @@ cdef inline uint32_t load_u32(const unsigned char *p) noexcept nogil:
     cdef uint32_t value
     memcpy(&value, p, 4)
     return value
-
-
-cdef inline void store_u32(unsigned char *p, uint32_t value) noexcept nogil:
-    memcpy(p, &value, 4)
 
 
 cdef inline uint32_t entry_count(const unsigned char *packed) noexcept nogil:
@@ -86,38 +72,3 @@ cdef inline const unsigned char *packed_body(const unsigned char *packed) noexce
 cdef inline uint32_t entry_end(const Entry *table, uint32_t i, uint32_t n, uint32_t body) noexcept nogil:
     """Where the payload of entry `i` of `n` ends, as an offset into the body."""
     return table[i + 1].offset if i + 1 < n else body
-
-
-cdef inline bint frame(const unsigned char *packed, int64_t size) noexcept nogil:
-    """Do these `size` bytes have the lengths, within the limits, of one packed buffer? Says nothing about its
-    entries."""
-    if size < PACKED_HEADER or size > MAX_PACKED_BYTES:
-        return False
-    cdef int64_t n = load_u32(packed)
-    return 1 <= n <= MAX_ENTRIES and size == PACKED_HEADER + n * ENTRY + <int64_t>load_u32(packed + 4)
-
-
-cdef inline const unsigned char *framed(bytes packed, Py_ssize_t at) except NULL:
-    """Where the packed buffer begins that fills `packed` from `at` to its end; ProtocolError when it does not."""
-    if packed is None:
-        raise TypeError("a run is bytes")
-    cdef Py_ssize_t size = PyBytes_GET_SIZE(packed)
-    cdef const unsigned char *start = <const unsigned char *>PyBytes_AS_STRING(packed)
-    if at < 0 or at > size or not frame(start + at, size - at):
-        explain(packed, at)
-    return start + at
-
-
-cdef inline int explain(bytes packed, Py_ssize_t at) except -1:
-    """Raise the ProtocolError that names the fault."""
-    from epaxos.errors import ProtocolError
-    from epaxos.packing import check_packed
-
-    check_packed(packed, at)
-    raise ProtocolError("an unsound run")
-
-
-cdef inline uint64_t mixed(uint64_t key_hash) noexcept nogil:
-    """A hash whose top bits may index a table, also when the hashes are not as random as they should be. Top bits,
-    so that a table of twice the size holds its entries in the same order."""
-    return key_hash * <uint64_t>0x9E3779B97F4A7C15

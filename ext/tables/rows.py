@@ -199,7 +199,7 @@ class Rows:
     @cython.cfunc
     def expect(self, touch: Touch, first: ssize, end: ssize) -> None:
         """Ask the processor for the cells of some entries' keys, then for their rows. So the cache misses overlap."""
-        has_rows = False
+        has_rows: cython.bint = False
         for entry in range(first, end):
             shard = self._shard(touch.key(entry))
             shard.expect(touch.key(entry))
