@@ -1,7 +1,7 @@
 # cython: infer_types=True, boundscheck=False, wraparound=False, cdivision=True, binding=False, auto_pickle=False
 """`conflicts.py` and its tables as one extension, so that the calls between them are calls of C."""
 
-from raw cimport Octets, Words, load, octets, prefetch, ssize, u64, words
+from raw cimport U64, Octets, Void, Words, load, octets, prefetch, ssize, u64, words
 
 include "tables/vectors.py"
 include "tables/touch.py"

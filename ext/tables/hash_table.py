@@ -3,11 +3,10 @@
 import cython
 
 if not cython.compiled:
-    from epaxos._ext.raw import Words, prefetch, ssize, u64, words
+    from epaxos._ext.raw import U64, Void, Words, prefetch, ssize, u64, words
 
 GOLDEN = cython.declare(u64, 0x9E3779B97F4A7C15)
 """Times this number, the top bits of any hashes are spread well."""
-LOW_HALF = cython.declare(u64, (1 << 32) - 1)
 
 
 @cython.cclass
@@ -38,7 +37,8 @@ class HashTable:
 
     @cython.cfunc
     @cython.inline
-    def expect(self, key: u64) -> None:
+    @cython.exceptval(check=False)
+    def expect(self, key: u64) -> Void:
         """Ask the processor for the memory that `find` will read. Most searches end within three cells."""
         home = self._home(key)
         prefetch(self._cells, 2 * home)
@@ -58,7 +58,8 @@ class HashTable:
 
     @cython.cfunc
     @cython.inline
-    def put(self, cell: ssize, key: u64, word: u64) -> None:
+    @cython.exceptval(check=False)
+    def put(self, cell: ssize, key: u64, word: u64) -> Void:
         """Store a word other than 0 in the cell that `find` has returned for `key`."""
         self.count += self.word(cell) == 0
         self._cells[2 * cell] = key
@@ -103,7 +104,7 @@ class HashTable:
     @cython.exceptval(check=False)
     def _home(self, key: u64) -> ssize:
         """Return the cell at which the search for `key` begins: a fraction of 32 bits, times the capacity."""
-        return (key * GOLDEN >> 32 & LOW_HALF) * self.capacity >> 32
+        return ((key * GOLDEN & U64) >> 32) * self.capacity >> 32
 
     @cython.cfunc
     @cython.inline

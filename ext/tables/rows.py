@@ -11,7 +11,7 @@ growth or garbage collection handles more than one shard.
 import cython
 
 if not cython.compiled:
-    from epaxos._ext.raw import Words, prefetch, ssize, u64, words
+    from epaxos._ext.raw import Void, Words, prefetch, ssize, u64, words
     from epaxos._ext.tables.hash_table import HashTable
     from epaxos._ext.tables.touch import Touch
 
@@ -42,7 +42,9 @@ class Row:
             self.slots[column] = 0
 
     @cython.cfunc
-    def lift(self, column: ssize, slot: u64) -> None:
+    @cython.inline
+    @cython.exceptval(check=False)
+    def lift(self, column: ssize, slot: u64) -> Void:
         """Raise one column to at least `slot`."""
         self.slots[column] = max(self.slots[column], slot)
 
@@ -77,7 +79,9 @@ class Shard(HashTable):
         self.rows_end = 0
 
     @cython.cfunc
-    def expect_row(self, key: u64) -> None:
+    @cython.inline
+    @cython.exceptval(check=False)
+    def expect_row(self, key: u64) -> Void:
         """Ask the processor for the full row of a key, if it has one."""
         word = self.word(self.find(key)) if self.rows_end else 0
         if word and not word & 1:
@@ -85,7 +89,9 @@ class Shard(HashTable):
             prefetch(self._rows, self._start(word) + self._width - 1)
 
     @cython.cfunc
-    def gather(self, cell: ssize, columns: ssize, found: Row) -> None:
+    @cython.inline
+    @cython.exceptval(check=False)
+    def gather(self, cell: ssize, columns: ssize, found: Row) -> Void:
         """Raise the first `columns` of `found` to at least those of the key in `cell`, if there is one."""
         word = self.word(cell)
         if word & 1:
@@ -97,6 +103,7 @@ class Shard(HashTable):
                 found.lift(column, self._rows[start + column])
 
     @cython.cfunc
+    @cython.inline
     def lift(self, cell: ssize, key: u64, column: ssize, slot: u64) -> None:
         """Raise one column of `key` to at least `slot`. `cell` is the result of `find`."""
         word = self.word(cell)
@@ -208,6 +215,7 @@ class Rows:
             self._shard(touch.key(entry)).expect_row(touch.key(entry))
 
     @cython.cfunc
+    @cython.inline
     def visit(self, key: u64, columns: ssize, found: Row, column: ssize, slot: u64) -> None:
         """Raise the first `columns` of `found` to those of `key`. Then raise one `column` of the key to `slot`.
 
