@@ -3,8 +3,6 @@
 LMDB's pages have no checksums, and LMDB trusts them: it aborts the process on a zeroed page, and overwrites records if
 its free list is wrong. So the verifier of the `lmdb` package, which maps nothing, reads the file first. Values are not
 checked here, since a replica may start with a damaged value that it does not need.
-
-This takes 2 µs for each record. So a start on a large file uses `page_check.py` instead.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import secrets
-from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +22,6 @@ from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import LOST, DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.lock_file import open_to_write
-from epaxos.storage.page_check import PageCheck, is_large
 from epaxos.storage.records import unframe
 from epaxos.storage.syncs import SyncFailed, SyncWatch
 
@@ -45,17 +43,15 @@ def begin_incarnation(path: Path, identity: PeerRecord, *, may_lack: bool) -> tu
     Raises StorageError if the records do not belong to that file, SyncFailed if writes to them were lost, and
     lmdb.Error or OSError for other failures of LMDB or the system.
     """
-    is_checked = _check_there(path, identity, may_lack=may_lack)
+    _check_there(path, identity, may_lack=may_lack)
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else 0
-    with ExitStack() as held:
-        pages = None if is_checked else held.enter_context(closing(PageCheck(path, {})))
-        env = held.enter_context(open_to_write(path, size_bytes + _SPARE_BYTES))
+    with open_to_write(path, size_bytes + _SPARE_BYTES) as env:
         watch = SyncWatch(file)
         try:
             # A killed process may have left writes that can be read, but are not durable before this sync.
             env.sync(True)
-            began = _begin(path, env, identity, pages)
+            began = _begin(path, env, identity)
         except lmdb.Error as error:
             if watch.has_lost():
                 raise SyncFailed(f"{path}: cannot be synced: {error}") from error
@@ -79,12 +75,8 @@ def check_disk_history(path: Path, identity: PeerRecord, stored: bytes | None, r
     return disk_history
 
 
-def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord, pages: PageCheck | None) -> tuple[DiskHistory, int]:
-    if pages is None:
-        reached = recover(path, env)
-    else:
-        pages.require([KEY])
-        reached = recover(path, env, pages.require)
+def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord) -> tuple[DiskHistory, int]:
+    reached = recover(path, env)
     with env.begin() as transaction:
         stored = transaction.get(KEY)
     disk_history = check_disk_history(path, identity, stored, reached) or DiskHistory(identity.disk, ())
@@ -94,16 +86,10 @@ def _begin(path: Path, env: lmdb.Environment, identity: PeerRecord, pages: PageC
     return disk_history, reached
 
 
-def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> bool:
-    """Raise StorageError if the data file is missing, empty or damaged, unless a first start was interrupted.
-
-    Return False if the file is too large for that, so that its pages must be checked as they are needed.
-    """
+def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> None:
+    """Raise StorageError if the data file is missing, empty or damaged, unless a first start was interrupted."""
     file = path / DATA_FILE
     size_bytes = file.stat().st_size if file.exists() else None
-    if identity.incarnation and is_large(path):
-        check_length(path)
-        return False
     if size_bytes and identity.incarnation:
         check_file(path)
     elif size_bytes and not _can_be_opened(path):
@@ -111,7 +97,6 @@ def _check_there(path: Path, identity: PeerRecord, *, may_lack: bool) -> bool:
         file.unlink()
     elif not size_bytes and not may_lack:
         raise _refusal(path, "are missing" if size_bytes is None else "are empty")
-    return True
 
 
 def _can_be_opened(path: Path) -> bool:

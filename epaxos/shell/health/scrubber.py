@@ -20,9 +20,8 @@ from epaxos.protocols.interface import LogView
 from epaxos.runtime import threads
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.storage.damage import CorruptKey, SpoiledRecord, damaged
-from epaxos.storage.datafile import Unreadable
 from epaxos.storage.interface import Store
-from epaxos.storage.scrub import Scrub
+from epaxos.storage.scrub import Scrub, Unreadable
 from epaxos.storage.wal_store import WalStore
 
 BYTES_PER_S: Final = 16 << 20

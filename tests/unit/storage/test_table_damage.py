@@ -14,12 +14,11 @@ import pytest
 
 from epaxos.errors import StorageError
 from epaxos.storage.damage import CorruptKey, SpoiledRecord, scan_garbage
-from epaxos.storage.datafile import Unreadable
 from epaxos.storage.file_check import check_file
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.lmdb import Table
 from epaxos.storage.records import END_OF_KEYS, frame
-from epaxos.storage.scrub import can_read
+from epaxos.storage.scrub import Unreadable, can_read
 from epaxos.storage.wal_store import WalStore
 
 ENTRIES = {b"l" + n.to_bytes(2, "big"): b"<entry %d>" % n for n in range(1, 9)}
