@@ -1,8 +1,8 @@
 """Makes SIGTERM a clean stop of the replicas that need a last snapshot, in a program without a handler of its own.
 
 The process still dies of the signal, as it would have, but only after its replicas have had their last snapshot taken.
-The program runs on meanwhile. A second SIGTERM ends it at once, and so does a method that has run for too long, or
-a lack of threads.
+The program runs on meanwhile. A second SIGTERM ends it at once. So does a method that has run for too long, an event
+loop that the program blocks, or a lack of threads.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from time import monotonic
 from typing import Final
 
 import trio
@@ -21,13 +22,18 @@ from epaxos.runtime import system, threads
 from epaxos.runtime.long_calls import LOOK_S, long_call
 
 _stops: Final[dict[Callable[[], Awaitable[None]], tuple[trio.lowlevel.TrioToken, int, float]]] = {}
-"""The function that stops each replica, with its event loop, its thread, and the timeout of one call."""
+"""The function that stops each replica, with its event loop, its thread, and the timeout of its snapshot."""
+GRACE_S: Final = 5.0
+"""The time that a stop gets for its other steps. Its own deadlines need an event loop that runs."""
 
 
 @contextmanager
-def before_sigterm(stop: Callable[[], Awaitable[None]], call_timeout_s: float) -> Iterator[None]:
-    """Have `stop` awaited in the present event loop if SIGTERM arrives during the block."""
-    _stops[stop] = trio.lowlevel.current_trio_token(), threading.get_ident(), call_timeout_s
+def before_sigterm(stop: Callable[[], Awaitable[None]], timeout_s: float) -> Iterator[None]:
+    """Have `stop` awaited in the present event loop if SIGTERM arrives during the block.
+
+    The signal does not wait for a call of the machine that has run for half of `timeout_s`.
+    """
+    _stops[stop] = trio.lowlevel.current_trio_token(), threading.get_ident(), timeout_s
     try:
         yield
     finally:
@@ -74,9 +80,10 @@ def _stop(stop: Callable[[], Awaitable[None]], token: trio.lowlevel.TrioToken) -
 
 def _stop_and_die() -> None:
     try:
-        for stop, (token, thread, call_timeout_s) in list(_stops.items()):
+        for stop, (token, thread, timeout_s) in list(_stops.items()):
             stopping = threads.start("epaxos-stop", partial(_stop, stop, token))
-            while stopping.is_alive() and not long_call(thread, call_timeout_s):
+            until_s = monotonic() + timeout_s + GRACE_S
+            while stopping.is_alive() and monotonic() < until_s and not long_call(thread, timeout_s / 2):
                 stopping.join(LOOK_S)
     finally:
         _die()

@@ -175,14 +175,14 @@ class Node:
     # -- the stop
 
     def stop_at_sigterm(self, timeout_s: float, *, drain: Step | None = None, save: Step | None = None) -> None:
-        """Have SIGTERM wait for `stop`, but not for a call of the machine that has run for half of `timeout_s`."""
+        """Have SIGTERM wait for `stop`, whose snapshot takes at most `timeout_s`."""
 
         async def stop() -> None:
             if not self._has_stopped:
                 await self.stop(drain=drain, save=save, is_dying=True)
             self._log.close()  # the process is about to die, with the thread that writes the lines
 
-        self._signals.enter_context(before_sigterm(stop, timeout_s / 2))
+        self._signals.enter_context(before_sigterm(stop, timeout_s))
 
     async def stop(self, *, drain: Step | None = None, save: Step | None = None, is_dying: bool = False) -> None:
         """Take the steps of a clean stop. The replica votes until the block of `running` ends.

@@ -246,6 +246,15 @@ def test_sigterm_is_a_clean_stop_under_an_event_loop(processes, cluster_text, li
     assert re.findall(r"total (\d+)", processes.logs()) == ["10", "30"]
 
 
+def test_sigterm_ends_a_program_that_blocks_the_event_loop_of_its_replica(processes, cluster_text):
+    (processes.folder / "one.toml").write_text(cluster_text(1, ports=free_ports(2)))
+    blocked = STOPPED.replace("await {library}.sleep(300)", "__import__('time').sleep(3000)")
+    blocked = blocked.replace('data="CA"', 'data="CA", stop_timeout_s=0.1')
+    (processes.folder / "till.py").write_text(blocked.format(library="trio", main="main"))
+    processes.start("CA", "till.py", "1")
+    assert processes.running["CA"].wait(PATIENCE_S) == -signal.SIGTERM, processes.logs()
+
+
 EDITED = """
 import os, signal, epaxos
 
