@@ -211,6 +211,8 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
         facts = facts_of(sites.replica("CA").dispatcher.driver)._replace(
             checkpoint=7, newest=7, held=7, is_closing=True
         )
+    quiet = (each._replace(report=each.report._replace(may_call=False)) for each in facts.others)
+    facts = facts._replace(others=tuple(quiet))
     deploy = stages.Deploy()
     deploy.stop(facts)
     for _ in "barrier", "checkpoint":
