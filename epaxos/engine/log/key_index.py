@@ -1,6 +1,8 @@
-"""The index by key, with which the reader of one key skips the batches that do not have that key.
+"""The index by key in memory, with which the reader of one key skips the batches that do not have that key.
 
-It holds the hashes of all keys of each batch that such a reader has read. It is in memory, and readers build it from
+It serves a short log, and the end of a long one, which `stored_index.py` lacks.
+
+It holds the hashes of all keys of each batch that such a reader has read. Readers build it from
 the pages that they read anyway, so a write pays nothing. It takes 4 bytes for each key of a retained entry, and 12 for
 each batch. Two keys may have the same hash, which costs one needless read. The index is divided into *stretches* of
 consecutive batches.
