@@ -1,4 +1,4 @@
-"""The FIFO sessions whose lists were cancelled or timed out while a copy could still execute.
+"""The sessions that their callers have left while a command could still execute: the opening, or a copy of a list.
 
 Say that such a session went on at once. A new command could get the number of an old copy, and so that copy's result.
 Say that it were forgotten. Callers that give up 100 times a second would fill the cluster's table of sessions. Ending
@@ -15,22 +15,19 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-import trio
-
 from epaxos.engine.apply.session_expiry import ENDS_MAX
 from epaxos.errors import EpaxosError, Rejected
 from epaxos.sessions.bare import BareSession
 from epaxos.sessions.stamps import Ended, pack_end
 from epaxos.shell.calls.dispatcher import Dispatcher
 from epaxos.shell.calls.proposals import Proposal
-from epaxos.shell.calls.retries import CLOSE_S
 
 TABLE_SHARE: Final = 20
 """One replica's abandoned sessions are ended before they take more than this share of `limits.sessions`."""
 
 
 class AbandonedSessions:
-    """The abandoned sessions of one replica handle."""
+    """The abandoned sessions of one replica handle. All are FIFO, or none is."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
@@ -45,22 +42,22 @@ class AbandonedSessions:
         self._sent[session] = sent
 
     def take(self) -> tuple[BareSession, int] | None:
-        """Remove a session whose numbers have all executed, and return it with its last number, or None."""
+        """Remove an open session whose numbers have all executed, and return it with its last number, or None."""
         for session, sent in self._sent.items():
-            if self._dispatcher.last_executed(session.id) == sent:
+            if self._dispatcher.is_open(session.id) and self._dispatcher.last_executed(session.id) == sent:
                 return session, self._sent.pop(session)
         return None
 
     async def end_if_many(self) -> None:
         """Propose to end the sessions if there are many. Raises Rejected."""
         self._take_back()
-        if len(self._sent) >= self._most:
+        while len(self._sent) >= self._most:
             await self._end()
 
     async def close(self) -> None:
-        """End all sessions, if a quorum answers soon."""
+        """End all sessions, unless there is no quorum. The caller sets the deadline."""
         self._take_back()
-        with trio.move_on_after(CLOSE_S), suppress(Rejected):
+        with suppress(Rejected):
             while self._sent and not self._dispatcher.is_cut_off:
                 await (await self._end()).wait()
 
@@ -79,7 +76,7 @@ class AbandonedSessions:
     def _take_back(self) -> None:
         """Keep the sessions of each Barrier that has failed, for the next Barrier.
 
-        They get a number that never executes. The failed Barrier may still end them, so no list may use them.
+        They get a number that never executes. The failed Barrier may still end them, so no caller may use them.
         """
         ending = self._ending
         self._ending = [(proposal, ended) for proposal, ended in ending if proposal.left]
