@@ -18,6 +18,7 @@ def test_a_seed_of_the_load_has_no_violation(load, seed, protocol):
 @pytest.mark.parametrize(
     ("seed", "protocol", "n"),
     [
+        pytest.param(21, "epaxos", 3, id="a peer announces the history of its open offer, though its log has grown"),
         pytest.param(67, "raft", 3, id="a fetched history has the size that its source counts, with its Nops"),
         pytest.param(197, "zab", 5, id="a damaged record in the memory of an offer stops no source"),
         pytest.param(255, "epaxos", 3, id="a sole voter that begins its epoch with a restart confirms its snapshots"),
