@@ -233,9 +233,15 @@ class RelayedRetries(Retries):
     async def _open(self) -> BareSession:
         async with self._turn:
             if self._session is None and self._relay.only_votes and not self._is_closed:
-                id_ = self._relay.new_session().as_private()
-                await self._relay.ask_packed(pack_open(self._relay.secret, id_, fifo=self.is_fifo))
-                self._session = BareSession(self._dispatcher, id_)
+                session = BareSession(self._dispatcher, self._relay.new_session().as_private())
+                try:
+                    await self._relay.ask_packed(pack_open(self._relay.secret, session.id, fifo=self.is_fifo))
+                except Unknown, trio.Cancelled:  # the peer may have opened it
+                    self._abandoned.add(session, 0)
+                    raise
+                self._session = session
+            if self._session is not None and not self._is_closed:
+                return self._session
         return await super()._open()
 
     async def close(self) -> None:
