@@ -55,6 +55,7 @@ async def test_volume_that_has_had_no_link_since_its_start_is_not_marked(autojum
         assert cluster.machines["CA"].commands == [b"first", b"third"]
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_directory_without_records_changes_sides(autojump_clock, cluster_text):
     async with second_bootstrap(cluster_text) as (cluster, _):
         await cluster.start("VA")
@@ -64,6 +65,7 @@ async def test_directory_without_records_changes_sides(autojump_clock, cluster_t
         assert await put(cluster, "IR") == 2
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_learner_without_records_stays_the_witness_of_a_lost_disk(autojump_clock, cluster_text):
     """Only VA and IR have the second write, and lose their volumes in turn. CA has never met IR."""
     async with open_cluster(small(cluster_text(3)), History) as cluster:

@@ -48,6 +48,7 @@ async def test_learner_that_asked_to_join_waits_for_the_operator(autojump_clock,
         await cluster.replicas["CA"].replace_member("IR")
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_new_disk_of_a_voter_that_was_met_waits_for_the_operator(autojump_clock, cluster_text):
     async with open_cluster(config := small(cluster_text(5)), History) as cluster:
         await start_and_change(cluster, *config.names[:4])

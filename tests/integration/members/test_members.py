@@ -88,6 +88,7 @@ async def test_a_single_replica_moves_and_grows(autojump_clock: MockClock, make_
         assert await put(cluster, "CA") == 2
 
 
+@pytest.mark.usefixtures("incompressible")
 async def test_a_fetch_shows_progress_and_an_estimate(autojump_clock: MockClock, cluster_text: ClusterText) -> None:
     async with running(small(cluster_text(3))) as cluster:
         await write(cluster, "CA", 0, 150)
@@ -165,6 +166,7 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: Mo
         await cluster.replicas["CA"].remove_members("VA", "IR")
 
 
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_a_majority_that_cannot_elect_says_so(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(5)) as cluster:
         await cluster.replicas["CA"].switch_protocol("paxos", 2)

@@ -10,6 +10,7 @@ pytestmark = pytest.mark.trio
 
 
 @pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_replica_with_low_limits_takes_and_relays_a_large_batch(autojump_clock, cluster_text, protocol):
     text, retained = cluster_text(3), {"checkpoint_bytes": 32 << 20}
     async with running(small(text, protocol, link_queue_bytes=2 << 20, **retained)) as cluster:

@@ -70,6 +70,7 @@ async def test_a_link_stays_up_while_the_pongs_wait_behind_a_large_value(autojum
 
 
 @pytest.mark.parametrize("protocol", LEADERS)
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_a_successor_is_elected_despite_a_large_value_that_it_lacks(autojump_clock, cluster_text, protocol):
     async with running(patient(cluster_text, protocol)) as cluster:
         leader, *followers = await by_role(cluster)
