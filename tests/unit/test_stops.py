@@ -49,6 +49,8 @@ def reached(start: str) -> set[str]:
 @cache
 def nodes(source: ModuleType | FunctionType) -> tuple[ast.AST, ...]:
     """Return all nodes of the code of a module or function."""
+    if isinstance(source, ModuleType):  # `inspect` finds no source of a compiled module
+        return tuple(ast.walk(ast.parse(MODULES[source.__name__].read_text(encoding="utf-8"))))
     return tuple(ast.walk(ast.parse(inspect.cleandoc("\n" + inspect.getsource(source)))))
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import repeat
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -106,7 +107,8 @@ def test_a_put_of_etcd_that_has_no_message_was_refused() -> None:
     assert b"".join(back for _, _, back in heard) == frame(6, 1, 0, b"12345678")
 
 
-def test_etcd_is_given_no_more_than_its_flow_control_takes() -> None:
+def test_etcd_is_given_no_more_than_its_flow_control_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{EtcdSpeech.__module__}.random_values", lambda size: repeat(b"v" * size))
     speech = EtcdSpeech(0, ClosedLoad(clients=1, value_bytes=100_000, seconds=1, warmup_s=0))
     first, more = speech.ask(1), (1 << 16).to_bytes(4, "big")
     assert 65_000 < first.count(b"v") < 1 << 16
