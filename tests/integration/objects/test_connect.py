@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 
@@ -347,10 +347,12 @@ def test_a_backup_under_load_ends_at_its_snapshot_and_a_stale_one_needs_its_rele
         backup = pool.submit(epaxos.replica_of(desk).backup, tmp_path / "whole.backup")
         while not backup.done():
             desk.draw("bob")
-        desk.draw("cid")
         command = [sys.executable, "-m", "epaxos", "backup", "--stale", "stale.backup"]
-        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
-    assert backup.result() and restored("whole") >= before
+        stale = pool.submit(subprocess.run, command, cwd=tmp_path, check=True, capture_output=True)
+        while not stale.done():  # a late second snapshot of the first backup must not have the last call
+            desk.draw("cid")
+            wait([stale], timeout=0.02)
+    assert backup.result() and stale.result() and restored("whole") >= before
     with pytest.raises(epaxos.MachineError, match=r"the backup ends with calls of another release: .*`draw`"):
         restored("stale")
 
