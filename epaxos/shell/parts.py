@@ -234,9 +234,9 @@ class Parts(abc.ABC):
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
         self.is_closed = False
         self._is_in_turn = False
+        """True during a turn of the engine. It stays True if the turn raised, so that shutdown writes nothing more."""
         self._turns_context: Context | None = None
         """The context variables with which the machine runs, once `drive` has begun."""
-        """True during a turn of the engine. It stays True if the turn raised, so that shutdown writes nothing more."""
         self.is_busy = False
         """True if commands are waiting for the engine's next turn, or for enough other commands to fill a batch."""
         self._backlog_percent = 0
