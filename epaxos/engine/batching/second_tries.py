@@ -21,7 +21,7 @@ BURST_COMMANDS: Final = 3
 """A round that postpones so many commands is part of a burst. Fewer would cost no more in a batch of their own."""
 
 
-class Retries:
+class SecondTries:
     """The wait of the next `RETRIED` batch."""
 
     def __init__(self, queue: Queue, in_flight: InFlight) -> None:
