@@ -82,7 +82,12 @@ async def test_proposal_deadlines_expire_while_the_disk_hangs(autojump_clock: Mo
     await quiet(cluster)
 
 
-async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: MockClock, cluster: Cluster) -> None:
+@pytest.mark.parametrize("saves", [True, False])
+async def test_a_replica_whose_disk_is_stuck_can_be_stopped(
+    autojump_clock: MockClock, cluster: Cluster, request: pytest.FixtureRequest, saves: bool
+) -> None:
+    if not saves:
+        request.getfixturevalue("unsaved_stops")
     outcomes = Outcomes()
     before = tasks()
     async with trio.open_nursery() as nursery:
@@ -92,6 +97,7 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(autojump_clock: Mock
         cluster.disks["CA"].stick()
         with trio.fail_after(SAVE_MAX_S):  # it gives up its last snapshot sooner
             await cluster.stop("CA")
+    assert saves or not outcomes.replies  # while a stop waits for its snapshot, the peers may finish the commands
     cluster.disks["CA"].release()
     await cluster.start("CA")
     await outcomes.propose(cluster.replicas["CA"], b"later")
