@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True
-"""The compiled version of `epaxos/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
+"""The compiled version of `epaxos/runtime/cbor.py`, for integers, byte strings, booleans, None and arrays of them.
 
 Messages and records consist of these. Everything else, and everything malformed, goes to the Python fallback, which
 also has the words for what is wrong. Text is written here too, for the calls of replicated objects.
@@ -85,7 +85,7 @@ cdef int write(Buffer *out, object value, int depth) except -1:
 
 
 def dumps(value) -> bytes:
-    """See `epaxos.cbor.py_dumps`."""
+    """See `epaxos.runtime.cbor.py_dumps`."""
     cdef Buffer out
     buffer_init(&out)
     try:
@@ -163,7 +163,7 @@ cdef object read(Reader *reader, int depth):
 
 
 def loads(bytes data not None):
-    """See `epaxos.cbor.py_loads`."""
+    """See `epaxos.runtime.cbor.py_loads`."""
     cdef Reader reader
     reader.at = <const unsigned char *>PyBytes_AS_STRING(data)
     reader.end = reader.at + PyBytes_GET_SIZE(data)

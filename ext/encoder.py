@@ -20,9 +20,9 @@ from typing import Any
 import cbor2
 import cython
 
-from epaxos.checksum import crc32
 from epaxos.objects.encoding import forms
 from epaxos.objects.encoding.forms import Field, Form
+from epaxos.runtime.checksum import crc32
 
 if cython.compiled:
     from cython.cimports.epaxos._ext.raw import (

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import cython
 
 from epaxos import messages
-from epaxos.checksum import crc32
 from epaxos.errors import ProtocolError
 from epaxos.messages import Message, encode
+from epaxos.runtime.checksum import crc32
 
 if cython.compiled:
     from cython.cimports.epaxos._ext.raw import Octets, blank, copy, load, named, octets, sealed, ssize, store, view

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import cython
 
 from epaxos._ext.packing import check_batch
-from epaxos.cbor import dumps, loads
 from epaxos.command import NOP
 from epaxos.errors import ProtocolError
 from epaxos.ids import MAX_SLOT, InstanceId, Vector
+from epaxos.runtime.cbor import dumps, loads
 
 if cython.compiled:
     from cython.cimports.epaxos._ext.raw import named, ssize

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import cython
 
-from epaxos.checksum import crc32
+from epaxos.runtime.checksum import crc32
 from epaxos.storage.interface import WriteBatch
 
 if cython.compiled:

@@ -26,8 +26,8 @@ from heapq import heappop, heappush
 import cython
 
 from epaxos.command import Batch, Nop, Payload
-from epaxos.execution.interface import GAPS_MAX, SccIds
 from epaxos.ids import Frontier, InstanceId, Vector
+from epaxos.protocols.execution.interface import GAPS_MAX, SccIds
 from epaxos.protocols.interface import Order
 
 if not cython.compiled:

@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled version of `epaxos.accel.py_quick`: a constructor in C for dataclasses with slots and for named tuples.
+"""The compiled version of `epaxos.runtime.accel.py_quick`: a constructor in C for dataclasses with slots and for named tuples.
 
 The generated constructors are Python functions, and a call with keywords builds a dictionary for them. This one stores
 the arguments. It leaves every wrong call to the generated one, which has the words for the error.
@@ -130,7 +130,7 @@ cdef object construct_slowly(object cls, PyObject **arguments, Py_ssize_t count,
 
 
 def quick(cls):
-    """See `epaxos.accel.py_quick`."""
+    """See `epaxos.runtime.accel.py_quick`."""
     layouts[cls] = Layout(cls)
     set_constructor(cls, <void *>construct)  # a subclass does not inherit it
     for at, name in enumerate(cls._fields if issubclass(cls, tuple) else ()):

@@ -15,8 +15,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import Final
 
-from epaxos.config.text_file import decode, parse_toml
 from epaxos.errors import ConfigError, ConfigWarning
+from epaxos.node.config.text_file import decode, parse_toml
 from epaxos.topology.cells import ZIP
 from epaxos.topology.matrix import MAX_RTT_MS, Matrix, check_square, nearest, place, position
 from epaxos.topology.table import read_table

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from epaxos.peers.roster import LEARNERS_MAX
+from epaxos.node.peers.roster import LEARNERS_MAX
 from epaxos.topology.matrix import Matrix
 
 

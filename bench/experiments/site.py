@@ -27,11 +27,11 @@ from epaxos.bench.report.compare import metrics, section
 from epaxos.bench.report.findings import Findings
 from epaxos.bench.report.merge import comparison, symmetric
 from epaxos.bench.report.plain import Result
-from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
+from epaxos.node.config import Config
 from epaxos.runtime.nursery import bare_nursery
-from epaxos.terminal.amount import NOT_NEGATIVE, PERCENT, Amount
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.amount import NOT_NEGATIVE, PERCENT, Amount
+from epaxos.runtime.terminal.console import Console
 from epaxos.topology.files import as_toml
 
 _WAIT_MAX_S: Final = 86_400

@@ -22,8 +22,8 @@ from epaxos.bench.load.closed_loop import ClosedLoad
 from epaxos.bench.report.throughput import metrics, section
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import BASELINES
-from epaxos.terminal.amount import PERCENT, Amount
-from epaxos.terminal.tables import ABSENT, Column, ms, percent, render
+from epaxos.runtime.terminal.amount import PERCENT, Amount
+from epaxos.runtime.terminal.tables import ABSENT, Column, ms, percent, render
 
 
 @dataclass(frozen=True, kw_only=True)

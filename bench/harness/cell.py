@@ -28,7 +28,7 @@ from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import HOT_KEY, CellLoad, Schedule, lead_us
 from epaxos.engine.submission import Limits
 from epaxos.errors import EpaxosError
-from epaxos.observe.health import why_not_ready
+from epaxos.node.observe.health import why_not_ready
 from epaxos.protocols.registry import spec_of
 from epaxos.runtime import system
 from epaxos.runtime.nursery import bare_nursery

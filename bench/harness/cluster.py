@@ -24,15 +24,15 @@ import trio
 
 from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
-from epaxos.config import Config
-from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import EpaxosError
-from epaxos.membership.lease_change import LeaseChange
-from epaxos.membership.plan import Plan
+from epaxos.node.config import Config
+from epaxos.node.config.writing import replica_tables, rewritten
+from epaxos.node.membership.lease_change import LeaseChange
+from epaxos.node.membership.plan import Plan
+from epaxos.node.security import handshake
+from epaxos.node.security.certificates import client_context
 from epaxos.runtime import system
 from epaxos.runtime.unix import os, signal
-from epaxos.security import handshake
-from epaxos.security.certificates import client_context
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
@@ -110,7 +110,7 @@ class LocalCluster:
             (key := self.spec.directory / "peer.key").touch(0o600)
             key.write_text(secrets.token_hex(32), encoding="utf-8")
         elif self.spec.tls:
-            from epaxos.security.authority import Authority  # its library is slow to import
+            from epaxos.node.security.authority import Authority  # its library is slow to import
 
             authority = Authority(Config.load(config))
             authority.create(days=365)

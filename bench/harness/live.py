@@ -15,11 +15,11 @@ from epaxos.bench.harness.cluster import CONNECT_WITHIN_S
 from epaxos.bench.load.workload import KEYS_MAX
 from epaxos.client import Client
 from epaxos.client.access import Login, context_of_key
-from epaxos.config import Config
 from epaxos.net.encrypted import is_of_a_replica, members_in
+from epaxos.node.config import Config
+from epaxos.node.security.certificates import client_context
+from epaxos.node.security.handshake import PEER_KEY_NAME, Unnamed
 from epaxos.runtime.nursery import bare_nursery
-from epaxos.security.certificates import client_context
-from epaxos.security.handshake import PEER_KEY_NAME, Unnamed
 
 _ANSWER_WITHIN_S: Final = 15.0
 _POLL_S: Final = 0.25

@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from epaxos.bench.load.tally import percentile, rank
-from epaxos.observe.metrics import fast_share
-from epaxos.terminal import tables
-from epaxos.terminal.tables import Column
+from epaxos.node.observe.metrics import fast_share
+from epaxos.runtime.terminal import tables
+from epaxos.runtime.terminal.tables import Column
 from epaxos.topology import bounds
 
 if TYPE_CHECKING:

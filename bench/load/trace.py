@@ -20,9 +20,9 @@ from urllib.parse import quote
 from epaxos.bench.load.conflicts import contended_writes
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import COMMANDS_MAX, KEYS_MAX, CellLoad, Schedule
-from epaxos.config.text_file import decode
 from epaxos.errors import ConfigError
-from epaxos.terminal.tables import per_s
+from epaxos.node.config.text_file import decode
+from epaxos.runtime.terminal.tables import per_s
 from epaxos.topology.cells import ZIP, number
 from epaxos.topology.matrix import Matrix, nearest, position
 

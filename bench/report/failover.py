@@ -15,7 +15,7 @@ from epaxos.bench.report.findings import LAG_MAX_US, Table, real_or_virtual
 from epaxos.bench.report.page import folded, paragraph, table
 from epaxos.bench.report.plain import Key, Result
 from epaxos.protocols.registry import title_of
-from epaxos.terminal.tables import ABSENT, ms
+from epaxos.runtime.terminal.tables import ABSENT, ms
 
 _OVER_SEEDS: Final = {
     "longest wait:\nhot key": ("shared", "wait_us"),

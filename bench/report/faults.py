@@ -8,7 +8,7 @@ from typing import Final
 
 from epaxos.bench.report.findings import Table
 from epaxos.bench.report.plain import Result
-from epaxos.terminal.tables import ABSENT
+from epaxos.runtime.terminal.tables import ABSENT
 
 WAITS: Final = {"hot key": "hot_max_us", "other keys": "other_max_us", "own clients": "own_max_us"}
 """The title of a column -> its metric."""

@@ -13,13 +13,13 @@ from epaxos.bench.harness.options import DEFAULT_MATRIX, MATRIX, PROTOCOL
 from epaxos.bench.soak.faults import FAULTS
 from epaxos.bench.soak.options import MB, SoakOptions
 from epaxos.bench.soak.run import SoakResult, run_soak
-from epaxos.config import Config
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError
+from epaxos.node.config import Config
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.quorums import MAX_REPLICAS
-from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.tables import ABSENT, Column, render
+from epaxos.runtime.terminal.amount import POSITIVE, Amount
+from epaxos.runtime.terminal.tables import ABSENT, Column, render
 from epaxos.testing.history import OPERATIONS_MAX
 from epaxos.topology.options import choose
 

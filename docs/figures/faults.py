@@ -11,7 +11,7 @@ from epaxos.bench.harness.virtual_clients import LEAVE_US
 from epaxos.bench.report.faults import counts, waits_by_victim
 from epaxos.bench.report.findings import Table
 from epaxos.bench.report.plain import Result
-from epaxos.terminal.tables import ABSENT
+from epaxos.runtime.terminal.tables import ABSENT
 
 RAFTS: Final = ("raft", "raft-tuned")
 WAITS: Final = {"hot key": "hot_max_us", "other keys": "other_max_us", "its clients": "own_max_us"}

@@ -19,7 +19,7 @@ from epaxos.bench.report.findings import (
 )
 from epaxos.bench.report.peers import in_order
 from epaxos.bench.report.plain import Result
-from epaxos.terminal.tables import ABSENT, ms, percent
+from epaxos.runtime.terminal.tables import ABSENT, ms, percent
 
 NAMES: Final = {"epaxos": "EPaxos", "raft": "Raft", "paxos": "Multi-Paxos", "vr": "VR", "zab": "Zab"}
 """The systems whose names are spelled otherwise in prose."""

@@ -12,7 +12,7 @@ import click
 
 from epaxos._version import VERSION
 from epaxos.cli import commands
-from epaxos.terminal.console import Commands, run_line
+from epaxos.runtime.terminal.console import Commands, run_line
 
 SECTIONS: Final = {
     "Run a cluster": "demo config certs replica run",
@@ -36,9 +36,9 @@ def _print_version(context: click.Context, option: click.Parameter, wanted: bool
 
 def _version() -> str:
     """Return the release, the Python version, and whether compiled modules are in use."""
-    for module in ("epaxos.replica", "epaxos.kv.server.gateway"):
+    for module in ("epaxos.node.replica", "epaxos.kv.server.gateway"):
         importlib.import_module(module)  # importing chooses between compiled modules and their fallbacks
-    from epaxos.accel import in_use, summary
+    from epaxos.runtime.accel import in_use, summary
 
     text = f"epaxos {VERSION}, Python {platform.python_version()}, {summary()}"
     pure = sorted({name.split(".")[0] for name, kind in in_use().items() if kind == "pure"})

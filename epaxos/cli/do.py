@@ -13,10 +13,10 @@ from epaxos.client import Client
 from epaxos.client.failover import PROBE_TIMEOUT_S, ROLE, serves
 from epaxos.client.names import prefetch
 from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES
-from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.node.config import Config
 
 ANY_SIZE: Final = ParseLimits(MAX_KEY_BYTES, MAX_PACKED_BYTES, 1, MAX_PACKED_BYTES)
 """The limits for a command that this process parses itself."""

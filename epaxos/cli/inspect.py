@@ -11,8 +11,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from epaxos.backup.survivors import Survivor
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder, stored_epochs
@@ -20,9 +18,13 @@ from epaxos.engine.epochs.record_keys import split_key
 from epaxos.errors import MachineError, StorageError
 from epaxos.ids import PeerId
 from epaxos.machines.empty import EmptyMachine
-from epaxos.peers.hello import disks_of
+from epaxos.node.backup.survivors import Survivor
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.peers.hello import disks_of
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import spec_of
+from epaxos.runtime.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.runtime.terminal.tables import Column, render
 from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file
@@ -30,8 +32,6 @@ from epaxos.storage.incarnations import KEY as INCARNATIONS, check_disk_history
 from epaxos.storage.prefixes import PREFIXES
 from epaxos.storage.records import END_OF_KEYS, unframe
 from epaxos.storage.wal_store import StoredRecords
-from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.terminal.tables import Column, render
 
 DAMAGE_SHOWN: Final = 20
 """The number of damaged records that are named. The others are counted."""

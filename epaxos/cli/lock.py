@@ -11,12 +11,12 @@ from typing import Final
 import trio
 
 from epaxos.client import Client
-from epaxos.config import Config
 from epaxos.errors import ConfigError, EpaxosError
+from epaxos.node.config import Config
 from epaxos.runtime.nursery import bare_nursery
+from epaxos.runtime.terminal.console import Console
+from epaxos.runtime.terminal.process_group import ProcessGroup, process_group
 from epaxos.runtime.unix import signal
-from epaxos.terminal.console import Console
-from epaxos.terminal.process_group import ProcessGroup, process_group
 
 TOKEN: Final = "EPAXOS_TOKEN"
 """The variable that tells the command the token of the lock."""

@@ -12,8 +12,8 @@ from typing import Any, BinaryIO, Final
 import click
 from click.core import ParameterSource
 
-from epaxos.config import Config
-from epaxos.config.endpoints import of_endpoints
+from epaxos.node.config import Config
+from epaxos.node.config.endpoints import of_endpoints
 
 ENDPOINTS: Final = "EPAXOS_ENDPOINTS"
 

@@ -13,9 +13,9 @@ import click
 
 from epaxos.cli.app import SECTIONS, cli
 from epaxos.cli.commands.do import STRING_COMMANDS
-from epaxos.config.keys import KeyDoc, key_docs
+from epaxos.node.config.keys import KeyDoc, key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
-from epaxos.terminal.console import Commands
+from epaxos.runtime.terminal.console import Commands
 
 # ---------------------------------------------------------------------------------------------------------- the pages
 

@@ -10,18 +10,18 @@ from contextlib import closing
 from dataclasses import fields
 from pathlib import Path
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.snapshot.store import Condition, Snapshots, reset_records, undo_records
 from epaxos.errors import ConfigError
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.protocols.interface import LogView
+from epaxos.runtime.terminal.console import Console
 from epaxos.storage.directory import RECORDS, Identity, looked_at
 from epaxos.storage.file_check import check_file
 from epaxos.storage.identity import Owner
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords
-from epaxos.terminal.console import Console
 
 
 def run(path: Path, *, force: bool, console: Console) -> None:

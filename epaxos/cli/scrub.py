@@ -10,10 +10,10 @@ import trio
 
 from epaxos.cli.status import WAIT_EVERY_S, gather
 from epaxos.client import Client
-from epaxos.config import Address, Config
 from epaxos.errors import EpaxosError
-from epaxos.observe.health import Status
-from epaxos.terminal.console import Console
+from epaxos.node.config import Address, Config
+from epaxos.node.observe.health import Status
+from epaxos.runtime.terminal.console import Console
 
 STALL_S: Final = 60
 """The wait ends if a scrub reads nothing for this long."""

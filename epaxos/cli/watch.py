@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from epaxos.client import Client
-from epaxos.config import Config
-from epaxos.terminal.console import Console
+from epaxos.node.config import Config
+from epaxos.runtime.terminal.console import Console
 
 
 async def run(config: Config, at: str | None, prefix: str, console: Console) -> None:

@@ -10,15 +10,15 @@ from typing import Any, Final, overload
 import trio
 
 from epaxos.client.log import AsyncLogHandle, LogHandle, RemoteLog, Worker, key_words
-from epaxos.embedding.foreign import SyncReplica
-from epaxos.embedding.lag import IsGiven, is_any, mark_if_behind
 from epaxos.engine.log.texts import TextReader
 from epaxos.errors import LogTruncated, Rejected
+from epaxos.node.calls.retries import check_seconds
+from epaxos.node.embedding.foreign import SyncReplica
+from epaxos.node.embedding.lag import IsGiven, is_any, mark_if_behind
+from epaxos.node.replica import Replica
 from epaxos.objects.changes import position_before
 from epaxos.objects.proxy import Proxy, has_calls, replica_of
 from epaxos.objects.replicated import Replicated
-from epaxos.replica import Replica
-from epaxos.shell.calls.retries import check_seconds
 
 LOOK_S: Final = 0.01
 """The time between two looks at the saved position."""

@@ -14,8 +14,8 @@ from typing import Final
 
 import trio
 
-from epaxos.config import Address
 from epaxos.net import tcp
+from epaxos.node.config import Address
 from epaxos.runtime.nursery import bare_nursery
 
 SLOW_S: Final = 0.5

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from epaxos.imports import on_first_use
+from epaxos.runtime.imports import on_first_use
 
 if TYPE_CHECKING:
     from epaxos.engine.core import Engine

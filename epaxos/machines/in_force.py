@@ -1,7 +1,7 @@
 """The rule that guards a state across deploys: a call runs only under the release that accepted it.
 
 Each call that writes names its release (`release.py`), and the one release *in force* is replicated state. The two
-checks of `InForce.admit` guard the state, and rely on nothing that replicas know of each other. `shell/deploys/` only
+checks of `InForce.admit` guard the state, and rely on nothing that replicas know of each other. `node/deploys/` only
 sees to it that there is always a way forward.
 """
 

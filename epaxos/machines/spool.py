@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence, Seque
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, overload
 
-from epaxos.checksum import crc32
 from epaxos.runtime import system
+from epaxos.runtime.checksum import crc32
 from epaxos.runtime.free_space import free_bytes
 
 Directory = Path | str | None

@@ -1,4 +1,4 @@
-"""The zstd compression of long messages on long links. `peers/` uses it, and it does no I/O.
+"""The zstd compression of long messages on long links. `node/peers/` uses it, and it does no I/O.
 
 ::
 

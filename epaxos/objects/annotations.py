@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from epaxos.embedding.kinds import is_model
 from epaxos.machines.copying import FROZENDICT
+from epaxos.node.embedding.kinds import is_model
 from epaxos.objects.encoding.forms import SCALARS, Form
 
 Annotation = list[list[Any]]

@@ -8,8 +8,8 @@ from pathlib import Path
 from time import thread_time
 from typing import Final
 
-from epaxos import cbor
 from epaxos.errors import MachineError, Rejected
+from epaxos.runtime import cbor
 from epaxos.sqlite.commands import HEAD_BYTES, Head, parse, refusal
 from epaxos.sqlite.file import connect_reader, time_ms_of
 from epaxos.sqlite.statements import THREAD_STEPS, Interrupted, Statements

@@ -14,9 +14,8 @@ from typing import Final
 
 import lmdb
 
-from epaxos import cbor
 from epaxos.errors import ProtocolError, StorageError
-from epaxos.runtime import system
+from epaxos.runtime import cbor, system
 from epaxos.storage.crash_recovery import commit_all, recover
 from epaxos.storage.datafile import DATA_FILE, check_length
 from epaxos.storage.file_check import check_file

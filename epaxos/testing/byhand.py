@@ -21,13 +21,13 @@ from epaxos.engine.snapshot.store import reset_records, undo_records
 from epaxos.engine.submission import Cancel, Change, Damaged, Limits, PeerEpoch, StaleRead, Submit, Synced, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
-from epaxos.execution.interface import Executor, SccIds
 from epaxos.ids import BatchNumber, InstanceId, Lane, MemberId, PeerId, ReplicaId
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import PyKv
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.messages import NUMBER, Message, value, wire
 from epaxos.packing import pack_commands
+from epaxos.protocols.execution.interface import Executor, SccIds
 from epaxos.protocols.interface import (
     LogView,
     Note,

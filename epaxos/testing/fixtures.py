@@ -10,11 +10,11 @@ from typing import cast
 
 import pytest
 
-from epaxos.config import Config
+from epaxos.node.config import Config
+from epaxos.node.observe.log import Log
 from epaxos.objects.machine import CHANGING_READ_EVENT, ObjectMachine
 from epaxos.objects.proxy import replica_of, replicate
 from epaxos.objects.replicated import Replicated
-from epaxos.observe.log import Log
 
 
 class _Log(Log):

@@ -13,17 +13,17 @@ from typing import Any, cast, overload
 
 import trio
 
-from epaxos.config import Config
-from epaxos.config.limits import LimitsConfig
-from epaxos.embedding.context import Opening
-from epaxos.embedding.foreign import SyncReplica
-from epaxos.embedding.kinds import is_replicated
-from epaxos.embedding.opening import open_replica
 from epaxos.errors import ConfigError, Rejected
 from epaxos.machines.interface import PlainLog, StateMachine
+from epaxos.node.config import Config
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.embedding.context import Opening
+from epaxos.node.embedding.foreign import SyncReplica
+from epaxos.node.embedding.kinds import is_replicated
+from epaxos.node.embedding.opening import open_replica
+from epaxos.node.replica import Replica
 from epaxos.objects.proxy import AsyncHandle, replica_of, replicate
 from epaxos.objects.replicated import Replicated
-from epaxos.replica import Replica
 from epaxos.runtime.bridge import Bridge
 from epaxos.runtime.clock import WALL, now_us, wall_us
 from epaxos.runtime.nursery import bare_nursery

@@ -7,15 +7,15 @@ import trio.testing
 from epaxos import messages
 from epaxos.client import login
 from epaxos.command import Entry
-from epaxos.config import Config
-from epaxos.config.security import Secret
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.leases import writes
 from epaxos.errors import ConfigError, ProtocolError
 from epaxos.ids import InstanceId
 from epaxos.machines import marks
 from epaxos.net import frames
-from epaxos.peers import hello
+from epaxos.node.config import Config
+from epaxos.node.config.security import Secret
+from epaxos.node.peers import hello
 from epaxos.protocols.epaxos.messages import ValidateOK
 from epaxos.storage import records
 from tests.support.sources import interpreted

@@ -10,10 +10,10 @@ import trio
 
 import epaxos
 from epaxos.machines.host_failures import is_host_failure
+from epaxos.node.deploys import relay
 from epaxos.objects import call_coalescer, signatures
 from epaxos.objects.encoding import checks
 from epaxos.objects.schema import schema_of
-from epaxos.shell.deploys import relay
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import History, place
 

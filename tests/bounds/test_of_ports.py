@@ -13,9 +13,9 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import restore_keys, status
 from epaxos.client import Client
-from epaxos.config import Address, Config
 from epaxos.kv.machine import PyKv
-from epaxos.shell.ports import doorman
+from epaxos.node.config import Address, Config
+from epaxos.node.ports import doorman
 from tests.conftest import WITHIN_S
 from tests.support.gateway import open_sites, receive_rest
 

@@ -4,9 +4,9 @@ import pytest
 
 import epaxos
 from epaxos.engine.snapshot import merger
-from epaxos.membership import changes
-from epaxos.membership.plan import Plan
-from epaxos.peers import links
+from epaxos.node.membership import changes
+from epaxos.node.membership.plan import Plan
+from epaxos.node.peers import links
 from epaxos.testing import cluster
 from tests.support.cluster import History, until
 from tests.support.internal_limits import internal_limits
@@ -29,7 +29,7 @@ async def test_a_snapshot_is_written_fetched_deleted_and_read_in_small_steps(aut
     monkeypatch.setattr("epaxos.engine.snapshot.write_pace.UNSYNCED_BYTES", 1)
     monkeypatch.setattr("epaxos.engine.snapshot.fetch.PARTS_MAX", 5)
     monkeypatch.setattr("epaxos.engine.snapshot.store.DELETED_AT_ONCE", 2)
-    monkeypatch.setattr("epaxos.shell.consumer.LIST_BYTES_MAX", 100_000)
+    monkeypatch.setattr("epaxos.node.consumer.LIST_BYTES_MAX", 100_000)
     async with cluster(History, limits=NO_LOG) as sites:
         await sites.stop("IR")
         for count in 1, 20, 0, 0:
@@ -61,8 +61,8 @@ async def test_a_voter_pulls_and_stages_what_it_has_missed_in_small_pieces(autoj
 
 
 async def test_a_backup_is_read_and_restored_in_small_pieces(autojump_clock, monkeypatch, tmp_path, cluster_text):
-    monkeypatch.setattr("epaxos.backup.export.SCAN_BYTES", 3)
-    monkeypatch.setattr("epaxos.backup.restore.SEGMENT_BYTES", 2_000)
+    monkeypatch.setattr("epaxos.node.backup.export.SCAN_BYTES", 3)
+    monkeypatch.setattr("epaxos.node.backup.restore.SEGMENT_BYTES", 2_000)
     async with cluster(History) as sites:
         await write(sites.replicas["CA"], 10, 500)
         await sites.replicas["CA"].backup(tmp_path / "backup")
@@ -70,7 +70,7 @@ async def test_a_backup_is_read_and_restored_in_small_pieces(autojump_clock, mon
     report = epaxos.restore(tmp_path / "backup", config, "CA", data=tmp_path / "CA")
     epaxos.load_state(tmp_path / "backup", copy := History())
     assert report["backup"]["complete"] and len(copy.commands) == 10
-    monkeypatch.setattr("epaxos.backup.file._HELD_BYTES_MAX", 500)
+    monkeypatch.setattr("epaxos.node.backup.file._HELD_BYTES_MAX", 500)
     with pytest.raises(epaxos.StorageError, match="no valid manifest"):
         epaxos.restore(tmp_path / "backup", config, "CA", data=tmp_path / "again")
 
@@ -113,7 +113,7 @@ async def test_a_log_whose_cursors_would_overflow_a_page_is_not_merged(autojump_
 
 
 async def test_a_link_is_not_read_while_it_holds_much_for_a_rising_version(autojump_clock, monkeypatch):
-    monkeypatch.setattr("epaxos.peers.connections.HELD_BYTES", 1_000)
+    monkeypatch.setattr("epaxos.node.peers.connections.HELD_BYTES", 1_000)
     async with cluster(History) as sites:
         version = sites.replicas["IR"].dispatcher.driver.rollback_check.version
         with monkeypatch.context() as rising:

@@ -13,15 +13,15 @@ from epaxos.cli import reference
 from epaxos.cli.app import run
 from epaxos.cli.importing import import_checks, redis_values
 from epaxos.command import Entry
-from epaxos.config import Config
-from epaxos.config.keys import key_docs
 from epaxos.engine.apply import results
 from epaxos.engine.epochs.lease_table import LeaseTable
 from epaxos.engine.snapshot.store import part_key
-from epaxos.membership.lease_change import describe_leases
-from epaxos.observe import logging_bridge
-from epaxos.security import refusals
-from epaxos.shell.health import heap
+from epaxos.node.config import Config
+from epaxos.node.config.keys import key_docs
+from epaxos.node.health import heap
+from epaxos.node.membership.lease_change import describe_leases
+from epaxos.node.observe import logging_bridge
+from epaxos.node.security import refusals
 from tests.support.kv import batch
 
 

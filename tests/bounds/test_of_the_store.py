@@ -3,12 +3,12 @@
 import pytest
 import trio
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.apply.key_expiry import UNDER_WAY_MAX, ActiveExpiry
 from epaxos.kv import saved, slow_log, usage
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting.scripts import MAX_SOURCE_BYTES
 from epaxos.kv.server import transaction
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.protocols.interface import NEVER
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import ask as ask_gateway, connected, expect, receive, settled, words

@@ -179,7 +179,7 @@ def watch_all() -> Watch:
     watch = Watch(ROOT / "epaxos", left_out=("testing", "bench", "topology"))
     rewrite_imports("epaxos", watch.compile, watch.names)
     os.environ["EPAXOS_PURE"] = "1"
-    importlib.import_module("epaxos.accel")
+    importlib.import_module("epaxos.runtime.accel")
     del os.environ["EPAXOS_PURE"]  # or conftest.py would leave out the tests that name their version
     return watch
 

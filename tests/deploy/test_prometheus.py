@@ -11,7 +11,7 @@ from unittest.mock import patch
 from urllib.parse import urlencode
 
 from epaxos import Config
-from epaxos.security import authority
+from epaxos.node.security import authority
 from tests.deploy.hosts import DEPLOY, IN_NAMESPACES, OUTSIDE, UNIT_COMMAND, needs, open_hosts, until
 
 pytestmark = [*IN_NAMESPACES, needs("prometheus")]

@@ -12,8 +12,8 @@ import redis
 from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.cli.importing import import_keys
 from epaxos.cli.importing.redis_connection import Source
-from epaxos.config import Config
-from epaxos.terminal.console import Console
+from epaxos.node.config import Config
+from epaxos.runtime.terminal.console import Console
 from tests.conftest import WITHIN_S
 from tests.e2e.redis_pair import redis_server
 

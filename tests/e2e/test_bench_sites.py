@@ -17,7 +17,7 @@ from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluste
 from epaxos.bench.load.workload import YCSB, CellLoad
 from epaxos.bench.report.merge import comparison
 from epaxos.client import Client
-from epaxos.config import Config
+from epaxos.node.config import Config
 from epaxos.topology.files import parse
 from tests.conftest import WITHIN_S
 

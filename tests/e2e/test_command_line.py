@@ -20,8 +20,8 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
-from epaxos.terminal.pidfd import pidfd_open
+from epaxos.node.config import Config
+from epaxos.runtime.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S, ClusterText
 from tests.support.processes import NAMES, Done, epaxos
 

@@ -19,7 +19,7 @@ import pytest
 
 from epaxos.bench.harness import cell, sites
 from epaxos.cli.app import run
-from epaxos.terminal.pidfd import pidfd_open
+from epaxos.runtime.terminal.pidfd import pidfd_open
 from tests.conftest import WITHIN_S
 
 if TYPE_CHECKING:

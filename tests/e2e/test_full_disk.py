@@ -16,7 +16,7 @@ import trio
 
 from bench.load.resp import ErrorReply, RespConnection
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import WITHIN_S, ClusterText
 
 pytestmark = [pytest.mark.e2e, pytest.mark.trio]

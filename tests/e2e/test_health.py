@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import blocks
 from tests.support.operator import PAGES, Operator

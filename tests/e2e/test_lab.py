@@ -28,7 +28,7 @@ from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.load.workload import CellLoad
 from epaxos.errors import ConfigError
 from epaxos.net.tcp import SLOW_START
-from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
+from epaxos.runtime.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology import Matrix
 from epaxos.topology.__main__ import topology
 from epaxos.topology.lab import Lab, LabError, bring_up, find, state as lab_state, tear_down

@@ -136,7 +136,7 @@ async def test_a_replica_that_is_refused_memory_exits_and_says_so(tmp_path: Path
 HUNG = """
 import threading
 from epaxos.cli import main
-from epaxos.shell.health import watchdog
+from epaxos.node.health import watchdog
 from epaxos.storage.wal_store import WalStore
 watchdog.SHUTDOWN_S = 0.1
 WalStore.close = lambda self: threading.Event().wait()

@@ -23,7 +23,7 @@ from epaxos.cli.importing import import_keys, redis_connection, redis_values
 from epaxos.cli.importing.redis_connection import Source
 from epaxos.client import Client
 from epaxos.errors import ConfigError, Refused
-from epaxos.terminal.console import Console, foreseen
+from epaxos.runtime.terminal.console import Console, foreseen
 from tests.conftest import WITHIN_S
 from tests.e2e.moving import DEBUG, client, run_here, source, store, url_of
 from tests.e2e.redis_pair import redis_server

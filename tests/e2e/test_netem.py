@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.terminal.pidfd import pidfd_open
+from epaxos.runtime.terminal.pidfd import pidfd_open
 from epaxos.topology import bounds
 from tests.conftest import WITHIN_S
 from tests.support.processes import GRYFF5, MACHINE, in_machine

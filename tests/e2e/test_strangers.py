@@ -27,12 +27,12 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import config_new
 from epaxos.client.link import encode
-from epaxos.config import Address, Config, ReplicaConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
+from epaxos.node.config import Address, Config, ReplicaConfig
+from epaxos.node.security.peer_key import derived
 from epaxos.runtime.bridge import Bridge
-from epaxos.security.peer_key import derived
 from tests.conftest import WITHIN_S
 
 pytestmark = pytest.mark.e2e

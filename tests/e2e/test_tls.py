@@ -18,10 +18,10 @@ from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import status
 from epaxos.cli.app import run
-from epaxos.config.security import TlsConfig
-from epaxos.security.certificates import load
-from epaxos.security.tls import RENEW_EVERY_S
-from epaxos.terminal.console import Console
+from epaxos.node.config.security import TlsConfig
+from epaxos.node.security.certificates import load
+from epaxos.node.security.tls import RENEW_EVERY_S
+from epaxos.runtime.terminal.console import Console
 from tests.conftest import WITHIN_S, ClusterText
 from tests.e2e.pages import Typed, blocks, other_ports, type_into_a_shell
 from tests.support.processes import NODE, needs_node

@@ -9,8 +9,8 @@ import time
 from typing import Final
 
 from epaxos.command import LAST_VERSION
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.machine import PyKv
+from epaxos.node.config.limits import LimitsConfig
 from tests.fuzz.lua import batch_of
 
 _LONG: Final = "local s = ('a'):rep(1e7)"

@@ -17,8 +17,8 @@ from typing import Final
 import pytest
 
 from epaxos.cli import config_new
-from epaxos.config import Config
-from epaxos.security.authority import Authority
+from epaxos.node.config import Config
+from epaxos.node.security.authority import Authority
 from epaxos.topology.lab import tear_down
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import blocks, other_ports

@@ -19,7 +19,7 @@ import trio
 from epaxos.command import operations
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
-from epaxos.shell.health import heap, memory_limit
+from epaxos.node.health import heap, memory_limit
 
 MIB = 1 << 20
 EMPTY_BYTES = 1 * MIB

@@ -44,7 +44,7 @@ _ROWS: Final = {
         engine.test_what_a_peer_has_stored_lowers_the_allowance_until_the_next_measurement,
     ),
     "limits-are-read-once": (
-        ("shell.health.memory_limit", "if now_s >= self._limits_s:", "if not self._limits_s:"),
+        ("node.health.memory_limit", "if now_s >= self._limits_s:", "if not self._limits_s:"),
         shell.test_a_lowered_limit_of_the_container_is_noticed_far_below_the_old_one,
     ),
     # -- large commands
@@ -151,7 +151,7 @@ _ROWS: Final = {
         engine.test_a_write_does_not_overtake_a_postponed_read_of_the_whole_state,
     ),
     "a-postponed-command-uses-its-number": (
-        ("sessions.table", "session.executed = NumberSet(below + above)", "pass"),
+        ("engine.sessions.table", "session.executed = NumberSet(below + above)", "pass"),
         engine.test_a_postponed_command_keeps_its_number_in_a_session,
         False,
     ),
@@ -250,7 +250,7 @@ _ROWS: Final = {
         engine.test_a_pop_does_not_end_the_snapshot_that_a_replica_awaits,
     ),
     "writes-end-each-snapshot": (
-        ("shell.health.memory_limit", "engine is not None and engine.awaits_snapshot", "False"),
+        ("node.health.memory_limit", "engine is not None and engine.awaits_snapshot", "False"),
         shell.test_a_replica_that_awaits_a_snapshot_counts_as_full,
     ),
     # -- the protocol's keys

@@ -9,12 +9,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping
 
-from epaxos import cbor
 from epaxos.command import Batch, Payload
-from epaxos.execution.interface import Executor
-from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.messages import Message, value
+from epaxos.protocols.execution.interface import Executor
+from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import (
     Credit,
     Decide,
@@ -37,6 +36,7 @@ from epaxos.protocols.interface import (
     Start,
     Wake,
 )
+from epaxos.runtime import cbor
 
 SEQUENCER = 0
 POLL_MAX = 20

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from epaxos.config import Config
 from epaxos.errors import ConfigError
 from epaxos.messages import TABLE
+from epaxos.node.config import Config
 from epaxos.protocols import interface, kit
 from epaxos.protocols.interface import Duty
 from epaxos.protocols.registry import PROTOCOLS, chosen, drawn, installed, spec_of

@@ -12,13 +12,13 @@ from random import Random
 
 import pytest
 
-from epaxos.backup import recover, rerun
-from epaxos.backup.playback import apply
-from epaxos.backup.survivors import Survivor
 from epaxos.command import HEADER
 from epaxos.engine.log.offsets import OFFSET_BITS, KeyReader
 from epaxos.errors import StorageError
 from epaxos.kv.machine import PyKv
+from epaxos.node.backup import recover, rerun
+from epaxos.node.backup.playback import apply
+from epaxos.node.backup.survivors import Survivor
 from epaxos.packing import unpack_commands
 from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.testing.byhand import LETTERS

@@ -13,10 +13,10 @@ from trio.testing import MockClock
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.spool import BLOCK_BYTES
-from epaxos.observe.log import Log
+from epaxos.node.health import heap
+from epaxos.node.health.memory_limit import MemoryLimit
+from epaxos.node.observe.log import Log
 from epaxos.runtime import system
-from epaxos.shell.health import heap
-from epaxos.shell.health.memory_limit import MemoryLimit
 from epaxos.storage.interface import FreeSpace
 from epaxos.storage.wal_store import WalStore
 from epaxos.testing.byhand import ByHand, Waiter, set_

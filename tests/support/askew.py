@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from epaxos.execution.interface import Executor
-from epaxos.execution.total import TotalExecutor
+from epaxos.protocols.execution.interface import Executor
+from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import Decide, LogView, Protocol, ProtocolConfig, Random, index_id
 from epaxos.protocols.registry import Factory
 from tests.sim.sequencer import Sequencer

@@ -11,8 +11,8 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
-from epaxos.observe.log import Log
+from epaxos.node.config import Config
+from epaxos.node.observe.log import Log
 from tests.conftest import WITHIN_S
 from tests.support.cluster import History
 

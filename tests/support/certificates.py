@@ -13,10 +13,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from epaxos.config import Config
-from epaxos.config.security import TlsConfig
-from epaxos.security import authority
-from epaxos.security.authority import Authority
+from epaxos.node.config import Config
+from epaxos.node.config.security import TlsConfig
+from epaxos.node.security import authority
+from epaxos.node.security.authority import Authority
 
 
 class Signed:

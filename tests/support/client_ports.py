@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from epaxos.client import Client
-from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_store
-from epaxos.observe.log import Log
+from epaxos.node.config import Address, Config
+from epaxos.node.observe.log import Log
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.cluster import Cluster, set_world, until
@@ -43,8 +43,8 @@ class Ports:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """From now on, replicas that are started with `admin` serve the store as `epaxos replica` does."""
-        monkeypatch.setattr("epaxos.shell.incarnation.reserve", self.reserve)
-        monkeypatch.setattr("epaxos.embedding.opening.serve_admin", serve_store)
+        monkeypatch.setattr("epaxos.node.incarnation.reserve", self.reserve)
+        monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", serve_store)
         self.open: dict[Address, Listener] = {}
         self.taken: set[Address] = set()
         self.forwards: dict[Address, Address] = {}

@@ -11,12 +11,12 @@ import hiredis
 import trio
 import trio.testing
 
-from epaxos.config import Address, Config
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.commands.registry import OPERATIONS
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
-from epaxos.observe.log import Log
+from epaxos.node.config import Address, Config
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.observe.log import Log
 from epaxos.packing import unpack_commands
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
 from tests.support.cluster import Cluster, cut_off, quiet, running

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import epaxos
-from epaxos.observe.health import Status
+from epaxos.node.observe.health import Status
 from tests.support.cluster import Cluster
 from tests.support.members import put
 

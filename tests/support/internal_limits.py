@@ -3,8 +3,8 @@
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.submission import Limits
+from epaxos.node.config.limits import LimitsConfig
 
 
 def internal_limits(**values: int) -> AbstractContextManager[object]:

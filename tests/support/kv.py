@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from epaxos.command import Batch, Command
-from epaxos.config.limits import LimitsConfig
 from epaxos.ids import BatchNumber
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Hash, List, Set
@@ -19,6 +18,7 @@ from epaxos.kv.keyspace.stream import Stream
 from epaxos.kv.machine import PyKv
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.packing import pack_commands
 
 SECRET = bytes(16)

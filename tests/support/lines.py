@@ -14,10 +14,10 @@ from pathlib import Path
 
 import trio
 
-from epaxos.config import Config
 from epaxos.net.encrypted import Cipher, TlsStream
-from epaxos.observe.log import Log
-from epaxos.security.tls import Tls
+from epaxos.node.config import Config
+from epaxos.node.observe.log import Log
+from epaxos.node.security.tls import Tls
 from tests.support.certificates import context_of, secured
 from tests.support.fake_replica import FakeReplica
 

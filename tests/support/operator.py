@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from epaxos.cli import config_new
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import WITHIN_S
 from tests.e2e.pages import other_ports
 

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from epaxos.client import Client
-from epaxos.config import Address
+from epaxos.node.config import Address
 from tests.conftest import MakeConfig
 
 Answer = Callable[[list[bytes]], bytes | None]

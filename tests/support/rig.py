@@ -9,10 +9,10 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.submission import Limits, Synced
 from epaxos.engine.turn import Turn
-from epaxos.execution.total import TotalExecutor
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.interface import BatchMachine, Database
 from epaxos.packing import pack_commands
+from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import (
     Credit,
     Effect,

@@ -10,8 +10,8 @@ import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster
 from epaxos.bench.harness.wan import open_wan
-from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import EpaxosError
+from epaxos.node.config.writing import replica_tables, rewritten
 from tests.conftest import WITHIN_S
 from tests.support.processes import GRYFF5, NAMES
 

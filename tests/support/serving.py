@@ -10,13 +10,13 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.config import Config
-from epaxos.config.reload import LiveConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients, serve_store
-from epaxos.membership.role import Joining
-from epaxos.shell.incarnation import Setup
-from epaxos.shell.node import Node
+from epaxos.node.config import Config
+from epaxos.node.config.reload import LiveConfig
+from epaxos.node.incarnation import Setup
+from epaxos.node.membership.role import Joining
+from epaxos.node.node import Node
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.client_ports import Listener
@@ -100,7 +100,7 @@ async def served(autojump_clock, cluster_text, request, monkeypatch) -> AsyncIte
     async with open_cluster(Config.parse(cluster_text(3)), Kv) as cluster, trio.open_nursery() as nursery:
         set_world(cluster)
         served = Served(cluster, request.param, nursery)
-        monkeypatch.setattr("epaxos.shell.incarnation.reserve", served.reserve)
+        monkeypatch.setattr("epaxos.node.incarnation.reserve", served.reserve)
         with trio.fail_after(600):
             await served.start(*cluster.config.names)
             await linked(cluster)

@@ -9,8 +9,8 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.client import Client
-from epaxos.config import Address, Config
 from epaxos.kv.machine import Kv
+from epaxos.node.config import Address, Config
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.network import Wire
 from tests.conftest import ClusterText

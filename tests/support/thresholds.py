@@ -10,13 +10,13 @@ from random import Random
 import pytest
 
 SMALL = {
-    "backup.export.PIECE_BYTES": (50, 700),
-    "backup.export.PIECE_RECORDS": (1, 3),
-    "backup.export.SCAN_SCCS": (1, 3),
-    "backup.file._READ_BYTES": (7, 100),
-    "backup.file.SYNC_BYTES": (2_000, 9_000),
-    "backup.restore.SEGMENT_BYTES": (1, 500),
-    "backup.restore.BACKLOG_BYTES": (500, 5_000),
+    "node.backup.export.PIECE_BYTES": (50, 700),
+    "node.backup.export.PIECE_RECORDS": (1, 3),
+    "node.backup.export.SCAN_SCCS": (1, 3),
+    "node.backup.file._READ_BYTES": (7, 100),
+    "node.backup.file.SYNC_BYTES": (2_000, 9_000),
+    "node.backup.restore.SEGMENT_BYTES": (1, 500),
+    "node.backup.restore.BACKLOG_BYTES": (500, 5_000),
     "engine.snapshot.parts.PART_BYTES": (60, 300),
     "engine.snapshot.parts.MAX_PART_BYTES": (60, 300),
     "engine.snapshot.fetch.UNSYNCED_BYTES": (300, 2_000),

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 import epaxos
-from epaxos.shell.calls import retries
+from epaxos.node.calls import retries
 from tests.order import draw_order_from
 from tests.support import deploys
 from tests.support.cluster import until

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from epaxos import accel
 from epaxos.cli import py_use_huge_pages
+from epaxos.runtime import accel
 from tests.conftest import WITHIN_S
 
 PROGRAM = """

@@ -8,10 +8,10 @@ import cbor2
 import pytest
 from hypothesis import given, strategies as st
 
-from epaxos import cbor
-from epaxos.accel import FORCED_PURE
 from epaxos.errors import ProtocolError
 from epaxos.ids import InstanceId
+from epaxos.runtime import cbor
+from epaxos.runtime.accel import FORCED_PURE
 
 VERSIONS = [pytest.param(cbor.py_dumps, cbor.py_loads, id="pure")]
 if not FORCED_PURE:

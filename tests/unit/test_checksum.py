@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from epaxos.checksum import crc32
+from epaxos.runtime.checksum import crc32
 from tests.support.sources import forms
 
 FORMS = forms("packing")

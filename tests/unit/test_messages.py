@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 
-from epaxos import cbor, messages
+from epaxos import messages
 from epaxos._ext.messages import no_batch
 from epaxos.command import NOP, Batch, Command, Entry
 from epaxos.errors import ProtocolError
@@ -32,6 +32,7 @@ from epaxos.net.frames import encode_frame
 from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import Commit, Nack, PreAccept, Recover, ValidateOK
 from epaxos.protocols.registry import BASELINES, all_messages, spec_of
+from epaxos.runtime import cbor
 
 N = 5
 CLASSES = sorted(all_messages().values(), key=lambda cls: cls.code)

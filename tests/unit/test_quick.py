@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from epaxos.accel import quick
+from epaxos.runtime.accel import quick
 
 
 @quick

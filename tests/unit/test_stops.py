@@ -25,8 +25,12 @@ QUOTES: Final = {quote.strip("` ") for cell in CELLS for quote in cell.split("`,
 
 unparse: Final = cache(ast.unparse)
 
-INPUT_FILES: Final = ("epaxos.backup", "epaxos.config", "epaxos.topology")
-REQUESTS: Final = ("epaxos.membership.changes", "epaxos.membership.lease_change", "epaxos.membership.plan")
+INPUT_FILES: Final = ("epaxos.node.backup", "epaxos.node.config", "epaxos.topology")
+REQUESTS: Final = (
+    "epaxos.node.membership.changes",
+    "epaxos.node.membership.lease_change",
+    "epaxos.node.membership.plan",
+)
 """Their errors go to the operator who asked for a change."""
 
 FATAL: Final = (ConfigError, InvariantBroken, MachineError, StorageError)

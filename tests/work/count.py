@@ -26,7 +26,7 @@ from unittest import mock
 import trio
 
 import epaxos
-from epaxos import accel
+from epaxos.runtime import accel
 from tests.work.world import SECOND_US, Clock, World
 
 PINNED = Path(__file__).with_name("pinned.json")
@@ -153,7 +153,7 @@ def repeatable(clock):
         mock.patch("trio.to_thread.run_sync", inline),
         mock.patch("epaxos.runtime.threads.in_kept", lambda name, *call: inline(*call)),
         mock.patch("os.statvfs", lambda _: disk),
-        mock.patch("epaxos.shell.health.heap.allowed", lambda _: (ROOMY, "the machine")),
+        mock.patch("epaxos.node.health.heap.allowed", lambda _: (ROOMY, "the machine")),
         mock.patch("epaxos.cli.replica._read_signals", forever),
         mock.patch("epaxos.cli.replica._trim_heap", forever),
     ):

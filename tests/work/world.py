@@ -23,10 +23,10 @@ import trio.testing
 from epaxos import topology
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import replica as cli
-from epaxos.config import Config
-from epaxos.membership.role import Joining
 from epaxos.net.loop import DRIVER
-from epaxos.observe.log import Log
+from epaxos.node.config import Config
+from epaxos.node.membership.role import Joining
+from epaxos.node.observe.log import Log
 from epaxos.runtime.clock import WALL
 
 SECOND_US = 1_000_000

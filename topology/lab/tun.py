@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 from time import monotonic, sleep
 
+from epaxos.runtime.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.runtime.unix import signal
-from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology.lab.namespaces import LabError, batch
 from epaxos.topology.lab.state import State, down_command, title
 

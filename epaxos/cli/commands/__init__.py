@@ -2,5 +2,5 @@
 
 To add one, declare it with its help and an example in a new file here, which lists it in `COMMANDS`. `SECTIONS` of
 `cli/app.py` gives it a heading in the help, unless only maintainers need it. Take errors, exit codes and progress from
-`terminal/console.py`. With `--json`, print only JSON to stdout. Then run `make docs`.
+`runtime/terminal/console.py`. With `--json`, print only JSON to stdout. Then run `make docs`.
 """

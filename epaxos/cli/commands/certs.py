@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from epaxos.cli.options import config_option, json_option, set_option
-from epaxos.config import Address, Config
-from epaxos.config.security import TlsConfig
-from epaxos.terminal.console import Commands, Console
-from epaxos.terminal.tables import Column, render
+from epaxos.node.config import Address, Config
+from epaxos.node.config.security import TlsConfig
+from epaxos.runtime.terminal.console import Commands, Console
+from epaxos.runtime.terminal.tables import Column, render
 
 if TYPE_CHECKING:
-    from epaxos.security.authority import Authority
+    from epaxos.node.security.authority import Authority
 
 
 def _hosts(context: click.Context, option: click.Parameter, hosts: Sequence[str]) -> list[str]:
@@ -49,7 +49,7 @@ def _on_files(work: Callable[..., str]) -> Callable[..., None]:
     @json_option
     @wraps(work)
     def command(config_path: str, overrides: Sequence[str], as_json: bool, **options: Any) -> None:
-        from epaxos.security.authority import Authority, Summary
+        from epaxos.node.security.authority import Authority, Summary
 
         config = Config.load(config_path, overrides)
         authority = Authority(replace(config, tls=config.tls or TlsConfig(dir=Path(config_path).parent / "certs")))

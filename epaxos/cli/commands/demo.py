@@ -7,9 +7,9 @@ import click
 from epaxos.cli.options import json_option
 from epaxos.protocols.registry import DEFAULT_PROTOCOL, PROTOCOLS, spec_of
 from epaxos.runtime import system
-from epaxos.terminal.amount import PERCENT, POSITIVE
-from epaxos.terminal.console import Console
-from epaxos.terminal.open_choice import OpenChoice
+from epaxos.runtime.terminal.amount import PERCENT, POSITIVE
+from epaxos.runtime.terminal.console import Console
+from epaxos.runtime.terminal.open_choice import OpenChoice
 
 
 @click.command()

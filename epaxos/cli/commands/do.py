@@ -11,8 +11,8 @@ from typing import Final
 import click
 
 from epaxos.cli.options import client_options, config_with, json_option
-from epaxos.terminal.amount import NOT_NEGATIVE
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.amount import NOT_NEGATIVE
+from epaxos.runtime.terminal.console import Console
 
 _ON_STRINGS: Final = (
     ("get", "KEY", "Print the value of a key.", "epaxos get greeting --at CA"),

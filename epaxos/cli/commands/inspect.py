@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from epaxos.cli.options import json_option, source_of
-from epaxos.terminal.console import EXIT_DONE, Console
+from epaxos.runtime.terminal.console import EXIT_DONE, Console
 
 
 @click.command()

@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
-from epaxos.membership.lease_change import LeaseChange, encoded
-from epaxos.terminal.console import Commands, Console
+from epaxos.node.membership.lease_change import LeaseChange, encoded
+from epaxos.runtime.terminal.console import Commands, Console
 
 
 def _change(wanted: LeaseChange, config_path: str, overrides: Sequence[str], as_json: bool, dry_run: bool) -> None:

@@ -8,11 +8,11 @@ from typing import Any
 import click
 
 from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
-from epaxos.membership.plan import TIMEOUT_S, Plan
+from epaxos.node.membership.plan import TIMEOUT_S, Plan
 from epaxos.protocols.registry import PROTOCOLS, spec_of
-from epaxos.terminal.amount import POSITIVE
-from epaxos.terminal.console import Commands, Console
-from epaxos.terminal.open_choice import OpenChoice
+from epaxos.runtime.terminal.amount import POSITIVE
+from epaxos.runtime.terminal.console import Commands, Console
+from epaxos.runtime.terminal.open_choice import OpenChoice
 
 timeout_option = click.option(
     "--timeout",

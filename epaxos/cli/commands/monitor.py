@@ -9,8 +9,8 @@ import click
 
 from epaxos.cli.options import client_options, config_with, json_option
 from epaxos.runtime import system
-from epaxos.terminal.amount import NOT_NEGATIVE
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.amount import NOT_NEGATIVE
+from epaxos.runtime.terminal.console import Console
 
 
 @click.command()

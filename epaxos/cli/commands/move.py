@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from epaxos.cli.options import client_options, config_with, json_option
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 
 
 @click.command("import")

@@ -8,8 +8,8 @@ import click
 
 from epaxos.cli.options import json_option
 from epaxos.protocols.registry import BASELINES
-from epaxos.terminal.amount import PERCENT
-from epaxos.terminal.console import EXIT_DONE, Console
+from epaxos.runtime.terminal.amount import PERCENT
+from epaxos.runtime.terminal.console import EXIT_DONE, Console
 
 
 @click.command()

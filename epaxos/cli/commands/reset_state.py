@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from epaxos.cli.options import json_option
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 
 
 @click.command("reset-state")

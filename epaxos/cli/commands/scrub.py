@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from epaxos.cli.options import client_options, config_with, json_option
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 
 
 @click.command()

@@ -12,7 +12,7 @@ from epaxos.kv.keyspace.store import NAMES
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.rebuild import Write
 from epaxos.kv.usage import overhead
-from epaxos.observe.health import Status
+from epaxos.node.observe.health import Status
 
 _DISK_FACTOR: Final = 5
 """The disk for each byte of state: two snapshots, the log after each, and partly filled pages."""

@@ -42,11 +42,11 @@ from epaxos.cli.restore_keys import IN_FLIGHT, NAMED_MAX, TEMPORARY, Key, KeyWri
 from epaxos.cli.status import gather
 from epaxos.client.link import encode
 from epaxos.client.login import Identity
-from epaxos.config import Config
 from epaxos.errors import ConfigError, Refused, Rejected
 from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.kv.rebuild import Write
-from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.node.config import Config
+from epaxos.runtime.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 
 REASONS: Final = {
     "too_large": "too large for the limits of the cluster",

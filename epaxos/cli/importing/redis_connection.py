@@ -21,10 +21,10 @@ from epaxos.client.access import Encryption, Login
 from epaxos.client.link import NOTHING, ResponseError, Word, encode, failure
 from epaxos.client.login import Identity, identify
 from epaxos.client.route import open_tcp
-from epaxos.config import Address, Config
-from epaxos.config.endpoints import of_endpoints
 from epaxos.errors import ConfigError, EpaxosError, Refused, Rejected, Unknown
 from epaxos.net.endpoint import reason
+from epaxos.node.config import Address, Config
+from epaxos.node.config.endpoints import of_endpoints
 
 CONNECT_S: Final = 10.0
 SILENCE_S: Final = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from epaxos.terminal.console import EXIT_DONE, EXIT_FAILED, Console
+from epaxos.runtime.terminal.console import EXIT_DONE, EXIT_FAILED, Console
 from epaxos.testing.scenarios import pictures
 from epaxos.testing.scenarios.files import differences, rewritten
 

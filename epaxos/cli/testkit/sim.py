@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
-from epaxos.terminal.console import EXIT_FAILED, Console
+from epaxos.runtime.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.from_seed import as_scenario
 from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, play_of, run_seed, run_seeds, setting

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from epaxos.engine.sessions.stamps import RESULT_BYTES
 from epaxos.limits import InternalLimits
-from epaxos.sessions.stamps import RESULT_BYTES
 
 
 class ReplySizes:

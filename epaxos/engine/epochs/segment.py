@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 
 import cbor2
 
-from epaxos import cbor
 from epaxos.command import NOP, Batch, Payload
 from epaxos.engine.epochs.configuration import stop_of
 from epaxos.errors import ProtocolError
-from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId
 from epaxos.packing import check_batch
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.protocols.interface import Order
+from epaxos.runtime import cbor
 
 
 class Base(NamedTuple):

@@ -19,8 +19,8 @@ from typing import Final
 
 from epaxos.command import ENTRY, PACKED_HEADER, READ, Batch
 from epaxos.engine.freshness import FRESHNESS_RUN
-from epaxos.execution.interface import Executor
 from epaxos.ids import UNNAMED, BatchNumber
+from epaxos.protocols.execution.interface import Executor
 from epaxos.protocols.interface import Now, Read, Serve
 
 OPEN_MAX: Final = 4

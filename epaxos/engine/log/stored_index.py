@@ -25,7 +25,6 @@ from typing import Final
 
 import cbor2
 
-from epaxos import cbor
 from epaxos.command import HEADER
 from epaxos.engine.apply.applied_log import READ_SCCS, SCC_BITS, LoggedBatch
 from epaxos.engine.apply.results import value_or
@@ -34,6 +33,7 @@ from epaxos.engine.log.key_index import NEAR_BATCHES, Hits
 from epaxos.limits import InternalLimits
 from epaxos.packing import short_hashes
 from epaxos.protocols.interface import LogView
+from epaxos.runtime import cbor
 from epaxos.storage.damage import SpoiledRecord, scan_garbage
 
 INDEX: Final = b"K"

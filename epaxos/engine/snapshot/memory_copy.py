@@ -5,7 +5,7 @@ cannot finish, and no backup can be read from CA's disk. But CA has executed tha
 up to and including it.
 
 No checksum and no second replica has checked that memory, so only an operator may choose it. `Backups` begins the copy,
-and `backup/export.py` reads it between turns.
+and `node/backup/export.py` reads it between turns.
 """
 
 from __future__ import annotations

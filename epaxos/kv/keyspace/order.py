@@ -13,7 +13,7 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Final
 
-from epaxos.accel import choose
+from epaxos.runtime.accel import choose
 
 _BLOCK: Final = 2048
 _Item = tuple[int, bytes]

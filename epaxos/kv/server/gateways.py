@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final, Protocol as Interface
 
-from epaxos.shell.driver import Driver
-from epaxos.shell.health.memory_limit import Clients
-from epaxos.shell.ports.open_files import room_for_clients
+from epaxos.node.driver import Driver
+from epaxos.node.health.memory_limit import Clients
+from epaxos.node.ports.open_files import room_for_clients
 
 _COUNTERS: Final = ("connected", "max", "refused", "evicted")
 

@@ -12,7 +12,6 @@ from itertools import groupby
 from typing import Final
 
 from epaxos.command import READ, WHOLE, Command, Entry
-from epaxos.config.security import PREFIX_BYTES_MAX, UserConfig
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.within import confined
@@ -21,8 +20,9 @@ from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.events import OF_EVENT, OF_KEY
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.items import Blocking, Item, Packed, ParseLimits, Refused
+from epaxos.node.config.security import PREFIX_BYTES_MAX, UserConfig
+from epaxos.node.security.users import needs_admin, no_permission
 from epaxos.packing import pack_commands, unpack_commands
-from epaxos.security.users import needs_admin, no_permission
 
 _SUBCOMMANDS: Final = {
     b"client": b"getname id info no-evict setinfo setname",

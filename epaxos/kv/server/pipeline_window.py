@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections import deque
 from typing import ClassVar, Final
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.server.pending import Canceller, Outlet, Pending
+from epaxos.node.config.limits import LimitsConfig
 
 PART_BYTES: Final = 1 << 15
 """The least input that forms a part. A connection may always have one part in flight."""

@@ -1,7 +1,7 @@
 """PUBSUB: the subscribers at this replica, and at each peer to which it has a link.
 
 Programs wait for as many answers to a message as `PUBSUB NUMSUB` has counted, as Socket.IO does. So each PUBSUB asks
-the peers (`peers/polls.py`). Counts that the replicas announced to each other would be out of date.
+the peers (`node/peers/polls.py`). Counts that the replicas announced to each other would be out of date.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeGuard
 
 from epaxos.command import LAST_VERSION
-from epaxos.config.security import UserConfig
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import pack_args, unpack_args
@@ -23,7 +22,8 @@ from epaxos.kv.keyspace.refusal import Refusal
 from epaxos.kv.parse.items import Local
 from epaxos.kv.server.context import Answer, Context
 from epaxos.kv.server.permissions import may_hear
-from epaxos.peers.polls import Polls
+from epaxos.node.config.security import UserConfig
+from epaxos.node.peers.polls import Polls
 
 _NAMING: Final = {b"channels": CHANNEL, b"shardchannels": SHARD}
 _COUNTING: Final = {b"numsub": CHANNEL, b"shardnumsub": SHARD}

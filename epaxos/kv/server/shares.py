@@ -10,13 +10,13 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol as Interface
 
-from epaxos.config.limits import LimitsConfig
-from epaxos.config.security import UserConfig
+from epaxos.engine.sessions.stamps import SessionId
+from epaxos.engine.sessions.table import Sessions
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.parse.items import Item, Local, Refused
-from epaxos.sessions.stamps import SessionId
-from epaxos.sessions.table import Sessions
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.config.security import UserConfig
 
 READERS_SHARE: Final = 0.5
 """The share of all users of the role `read` together."""

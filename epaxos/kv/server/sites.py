@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 import trio
 
-from epaxos.config import Address
-from epaxos.membership.role import Membership
-from epaxos.peers.roster import Peer
+from epaxos.node.config import Address
+from epaxos.node.health.readiness import Readiness
+from epaxos.node.membership.role import Membership
+from epaxos.node.peers.roster import Peer
 from epaxos.quorums import quorums
-from epaxos.shell.health.readiness import Readiness
 
 UNHEALTHY_AFTER_S: Final = 2
 """A replica is unhealthy when it has not been ready in this many samples. An election takes less."""

@@ -11,12 +11,12 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from epaxos.command import READ
-from epaxos.config.security import UserConfig
 from epaxos.kv import replies
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, Packed, ParseLimits, Refused
 from epaxos.kv.server.pending import Pending
 from epaxos.kv.server.permissions import permit
+from epaxos.node.config.security import UserConfig
 from epaxos.packing import cut_packed, pack_commands, read_mask
 
 

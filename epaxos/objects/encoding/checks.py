@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from epaxos.embedding.kinds import is_model
 from epaxos.machines.copying import FROZENDICT
+from epaxos.node.embedding.kinds import is_model
 from epaxos.objects.encoding.dry_runs import DryRun, DryRunner, HasFinalizer
 from epaxos.objects.encoding.forms import (
     BUILT_IN,

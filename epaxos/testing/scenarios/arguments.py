@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from epaxos.command import Command
-from epaxos.config.limits import LimitsConfig
+from epaxos.engine.sessions.stamps import SessionId
 from epaxos.errors import EpaxosError, ProtocolError
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.packing import check_packed
 from epaxos.protocols.registry import all_messages
-from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import LETTERS, InEpoch, InFlightMessage
 from epaxos.testing.scenarios.names import ID, NAME
 from epaxos.testing.scenarios.narrator import Narrator

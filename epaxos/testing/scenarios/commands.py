@@ -13,6 +13,7 @@ from typing import Any, Final
 from epaxos.command import MAX_ENTRIES, READ, Command
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT, pack_switch
+from epaxos.engine.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
 from epaxos.engine.submission import NO_CLIENT, Backlog, Clock, Limits, Pong
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId, ReplicaId
@@ -20,7 +21,6 @@ from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Heard, PeerDown, PeerUp, Protocol, Rtt, Timer
 from epaxos.protocols.registry import installed
 from epaxos.quorums import MAX_REPLICAS
-from epaxos.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.byhand import FOREVER_US, LETTERS, RETRY_US, SECRET, InFlightMessage
 from epaxos.testing.events import DiskSpace
 from epaxos.testing.scenarios import agreement, epochs, scheduling, snapshots

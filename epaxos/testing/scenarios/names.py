@@ -15,6 +15,7 @@ from epaxos import messages
 from epaxos.command import READ, Batch, Command, Payload, is_barrier
 from epaxos.engine.epochs.configuration import stop_of
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT, is_switch, switch_of
+from epaxos.engine.sessions.stamps import Opening, Stamp, ended_in, stamp_of
 from epaxos.ids import MAX_SLOT, UNNAMED, InstanceId, ReplicaId, Vector
 from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.keyspace.codes import INCREMENT, Op
@@ -22,7 +23,6 @@ from epaxos.kv.machine import OPERATIONS
 from epaxos.messages import Message
 from epaxos.packing import unpack_commands
 from epaxos.protocols.interface import Timer
-from epaxos.sessions.stamps import Opening, Stamp, ended_in, stamp_of
 from epaxos.testing.byhand import LETTERS
 
 NAME: Final = re.compile(r"[a-z][a-z0-9_]*")

@@ -11,16 +11,16 @@ import hiredis
 
 from epaxos.command import Batch
 from epaxos.engine.epochs.record_keys import protocol_log
+from epaxos.engine.sessions.stamps import SessionId
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import EpaxosError
-from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import ENGINE_CODES
 from epaxos.packing import unpack_commands
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.protocols.registry import spec_of
 from epaxos.protocols.view import Row, View
-from epaxos.sessions.stamps import SessionId
 from epaxos.testing.byhand import FOREVER_US, ByHand, InFlightMessage, Site, Waiter
 from epaxos.testing.corruption import uncorrupted
 from epaxos.testing.scenarios.names import Namer, packed_text

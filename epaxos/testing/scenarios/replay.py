@@ -16,10 +16,10 @@ from typing import Any
 from epaxos.engine.submission import Backlog, Damaged, Pong, Scrubbed
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
-from epaxos.execution.interface import Executor
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.machines.interface import BatchMachine
 from epaxos.messages import Message
+from epaxos.protocols.execution.interface import Executor
 from epaxos.protocols.interface import Heard, PeerDown, PeerUp, Receive, Rtt
 from epaxos.protocols.registry import spec_of
 from epaxos.testing import events

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from epaxos.ids import MemberId, ReplicaId
-from epaxos.peers.hello import Hello, encode_seen, outdated
+from epaxos.node.peers.hello import Hello, encode_seen, outdated
 from epaxos.storage.identity import DiskHistory, Incarnation, PeerRecord, records_refusal_reason
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 import trio
 
-from epaxos.config import Address, Config, ReplicaConfig
-from epaxos.embedding.opening import open_replica
 from epaxos.errors import EpaxosError
 from epaxos.machines.interface import BatchMachine, StateMachine
-from epaxos.observe.log import Log
-from epaxos.replica import Replica
+from epaxos.node.config import Address, Config, ReplicaConfig
+from epaxos.node.embedding.opening import open_replica
+from epaxos.node.observe.log import Log
+from epaxos.node.replica import Replica
 from epaxos.runtime.clock import WALL, now_us
 from epaxos.testing.virtual.disk import VirtualDisk
 from epaxos.testing.virtual.network import VirtualNetwork

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from itertools import permutations
 
 from epaxos.engine.batching.pressure import Pressure
-from epaxos.peers.report import Report
-from epaxos.shell.driver import Driver
+from epaxos.node.driver import Driver
+from epaxos.node.peers.report import Report
 
 _MEASURED = ("write_us", "lag_us")
 """The fields of a report that change at rest, too."""

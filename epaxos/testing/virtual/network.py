@@ -19,8 +19,8 @@ from typing import Final, Self
 
 import trio
 
-from epaxos.config import Address, Config
 from epaxos.ids import ReplicaId
+from epaxos.node.config import Address, Config
 from epaxos.runtime.clock import now_us
 from epaxos.runtime.system import TCP_INFO
 

@@ -13,11 +13,11 @@ import trio
 import trio.testing
 
 from epaxos.client import Client, ResponseError, encode
-from epaxos.config import Address, Config
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import ConfigError, ProtocolError, Rejected, Unknown
 from epaxos.kv.parse.table import TABLE
 from epaxos.kv.server.gateway import Gateway
+from epaxos.node.config import Address, Config
+from epaxos.node.config.limits import LimitsConfig
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.gateway import serve_fake

@@ -11,11 +11,11 @@ import trio.testing
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.client import Client, ResponseError
-from epaxos.config import Address, Config
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
+from epaxos.node.config import Address, Config
+from epaxos.node.config.limits import LimitsConfig
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.played_replica import CLOSED, NOT_KEPT, OPENED, Played, call, scripted
 

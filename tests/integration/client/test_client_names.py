@@ -9,8 +9,8 @@ import trio
 import epaxos
 from epaxos.cli import do, status
 from epaxos.client import names
-from epaxos.config import Address
 from epaxos.net import tcp
+from epaxos.node.config import Address
 from tests.support.client_ports import Ports, serving
 
 pytestmark = pytest.mark.trio

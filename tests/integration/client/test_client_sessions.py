@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from epaxos.client import Client
+from epaxos.engine.sessions.stamps import WINDOW
 from epaxos.errors import Rejected, Unknown
-from epaxos.sessions.stamps import WINDOW
 from tests.conftest import MakeConfig
 from tests.support.played_replica import CLOSED, HANDLE, NOT_KEPT, OPENED, Played, call, scripted
 

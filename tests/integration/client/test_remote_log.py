@@ -13,14 +13,15 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos import LogTruncated, PlainLog, Rejected, ResponseError, cbor
+from epaxos import LogTruncated, PlainLog, Rejected, ResponseError
 from epaxos.client.link import encode
-from epaxos.config.security import Secret, UserConfig
-from epaxos.embedding import admin_port, consumer_port, plain_log_port
-from epaxos.embedding.log_pages import RemotePage
 from epaxos.engine.apply.log_position import Position
+from epaxos.node.calls.dispatcher import Dispatcher
+from epaxos.node.config.security import Secret, UserConfig
+from epaxos.node.embedding import admin_port, consumer_port, plain_log_port
+from epaxos.node.embedding.log_pages import RemotePage
 from epaxos.packing import cut_packed
-from epaxos.shell.calls.dispatcher import Dispatcher
+from epaxos.runtime import cbor
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import MakeConfig
 from tests.support.client_ports import Ports
@@ -54,7 +55,7 @@ class Sites:
 @asynccontextmanager
 async def running(config: epaxos.Config, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sites]:
     ports = Ports(monkeypatch)
-    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", admin_port.serve_admin)
+    monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
     monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
     monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", ports.connect)
     async with open_cluster(replace(config, users=USERS), PlainLog) as cluster:

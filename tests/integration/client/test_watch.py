@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.client import Change, Client
 from epaxos.client.watch import BEAT_S
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.gateway import Sites, open_sites
 

@@ -13,14 +13,14 @@ import trio
 
 import epaxos
 from epaxos import cli
-from epaxos.backup import export
-from epaxos.backup.file import Draft, open_backup
-from epaxos.backup.recover import Recovery
-from epaxos.backup.save import save
-from epaxos.backup.survivors import Survivor
-from epaxos.config import Config
 from epaxos.engine.apply.applied_log import ExecutedLog
 from epaxos.engine.snapshot.backups import Backups
+from epaxos.node.backup import export
+from epaxos.node.backup.file import Draft, open_backup
+from epaxos.node.backup.recover import Recovery
+from epaxos.node.backup.save import save
+from epaxos.node.backup.survivors import Survivor
+from epaxos.node.config import Config
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.testing.byhand import ByHand, append
 from epaxos.testing.virtual.cluster import open_cluster
@@ -218,7 +218,7 @@ async def test_a_backup_reaches_the_disk_in_small_syncs(autojump_clock, cluster,
     sizes = [0]
     for _ in range(10):
         await cluster.replicas["CA"].propose(bytes(100_000))
-    monkeypatch.setattr("epaxos.backup.file.SYNC_BYTES", export.PIECE_BYTES)
+    monkeypatch.setattr("epaxos.node.backup.file.SYNC_BYTES", export.PIECE_BYTES)
     monkeypatch.setattr(os, "fsync", lambda fd: sizes.append(os.fstat(fd).st_size))
     await cluster.replicas["CA"].backup(tmp_path / "file")
     assert max(after - before for before, after in itertools.pairwise(sizes)) == export.PIECE_BYTES

@@ -9,8 +9,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from epaxos.backup.combined import CombinedRecords
 from epaxos.errors import StorageError
+from epaxos.node.backup.combined import CombinedRecords
 from epaxos.storage.records import frame
 from epaxos.storage.wal_store import StoredRecords
 

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.shell.node import SAVE_MAX_S
+from epaxos.node.node import SAVE_MAX_S
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import History, Outcomes, caught_up, come_near, linked, quiet, tasks

@@ -14,9 +14,9 @@ import epaxos
 from epaxos import cli
 from epaxos.bench.harness.ports import free_ports
 from epaxos.command import Entry
-from epaxos.config import Config
 from epaxos.engine.snapshot.store import part_key
 from epaxos.kv.machine import Kv
+from epaxos.node.config import Config
 from epaxos.packing import pack_commands
 from epaxos.storage.records import frame
 from tests.conftest import ClusterText

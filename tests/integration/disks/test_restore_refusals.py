@@ -12,9 +12,9 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.backup import restore
-from epaxos.backup.file import END, FORMAT, MAGIC, RETAINED_FORMAT
-from epaxos.config import Config
+from epaxos.node.backup import restore
+from epaxos.node.backup.file import END, FORMAT, MAGIC, RETAINED_FORMAT
+from epaxos.node.config import Config
 from epaxos.storage.identity import NEWEST_VERSION
 from tests.support.backups import back_up, configure, opened
 

@@ -15,8 +15,8 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config import Config
-from epaxos.observe.log import Log
+from epaxos.node.config import Config
+from epaxos.node.observe.log import Log
 from epaxos.testing.virtual.network import VirtualNetwork
 from tests.order import draw_order_from
 from tests.support.backups import PATIENT, without_threads

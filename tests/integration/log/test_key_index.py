@@ -8,13 +8,13 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.apply import applied_log
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.engine.log import key_index
 from epaxos.engine.log.history import History
 from epaxos.limits import INTERNAL_LIMITS
-from epaxos.shell.health import heap
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.health import heap
 from epaxos.storage.records import corrupt_record_error
 from epaxos.testing import cluster as open_test_cluster
 

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.backup import export
 from epaxos.engine.apply import applier, results
 from epaxos.engine.apply.applied_log import within
 from epaxos.machines.interface import PlainLog
+from epaxos.node.backup import export
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualStore
 from tests.support.internal_limits import internal_limits

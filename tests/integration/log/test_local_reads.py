@@ -15,13 +15,13 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.cli import status as status_command
-from epaxos.membership.lease_change import LeaseChange
-from epaxos.membership.plan import Plan
-from epaxos.observe.health import Health
+from epaxos.node.membership.lease_change import LeaseChange
+from epaxos.node.membership.plan import Plan
+from epaxos.node.observe.health import Health
+from epaxos.node.ports import admin
+from epaxos.node.security.users import needs_admin
 from epaxos.runtime import device_clock
 from epaxos.runtime.clock import now_us
-from epaxos.security.users import needs_admin
-from epaxos.shell.ports import admin
 from tests.conftest import MakeConfig
 from tests.support.cluster import ROUND_US, Cluster, linked, running, until
 from tests.support.members import put

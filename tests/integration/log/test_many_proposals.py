@@ -120,8 +120,8 @@ async def test_concurrent_propose_many_calls_with_retry_s_do_not_wait_for_each_o
 
 @pytest.mark.parametrize("call", ["propose", "propose_many"])
 async def test_a_call_that_times_out_behind_others_does_not_blame_the_majority(autojump_clock, monkeypatch, call):
-    monkeypatch.setattr("epaxos.shell.calls.many.SESSIONS_MAX", 1)
-    monkeypatch.setattr("epaxos.shell.calls.retries.WINDOW", 1)
+    monkeypatch.setattr("epaxos.node.calls.many.SESSIONS_MAX", 1)
+    monkeypatch.setattr("epaxos.node.calls.retries.WINDOW", 1)
     async with open_test_cluster(History, round_trip_ms=100) as cluster, trio.open_nursery() as nursery:
         propose = partial(getattr(cluster.replicas["CA"], call), b"x" if call == "propose" else rows(1))
         await propose(retry_s=5)
@@ -134,7 +134,7 @@ async def test_a_call_that_times_out_behind_others_does_not_blame_the_majority(a
 @pytest.mark.parametrize("seed", range(6))
 async def test_lists_that_share_a_session_get_true_outcomes(autojump_clock, monkeypatch, seed):
     """Calls time out and are cancelled at any moment, and the others go on with the same numbers."""
-    monkeypatch.setattr("epaxos.shell.calls.many.SESSIONS_MAX", 1)
+    monkeypatch.setattr("epaxos.node.calls.many.SESSIONS_MAX", 1)
     rng = random.Random(seed)
     limits = {"pending_commands": 64, "batch_commands": 3, "batch_bytes": 1 << 20, "request_timeout_ms": 300}
     told = []
@@ -191,7 +191,7 @@ async def give_up(replica, times, after_s):
 
 
 async def test_sessions_of_cancelled_lists_are_used_again_without_a_barrier(autojump_clock, monkeypatch):
-    monkeypatch.setattr("epaxos.shell.calls.abandoned.pack_end", None)
+    monkeypatch.setattr("epaxos.node.calls.abandoned.pack_end", None)
     async with open_test_cluster(History, round_trip_ms=140) as cluster:
         ca = cluster.replicas["CA"]
         await give_up(ca, 500, after_s=0.1)

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.config.limits import LimitsConfig
 from epaxos.machines.interface import PlainLog
+from epaxos.node.config.limits import LimitsConfig
 from tests.support.cluster import KIB, running, small
 
 KEYS = b"a", b"b", b"c"

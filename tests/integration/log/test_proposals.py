@@ -12,10 +12,10 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.engine.batching.queue import Queue
 from epaxos.machines.opaque import opaque_command
+from epaxos.node.calls.coalescer import Coalescer
+from epaxos.node.replica import Replica
 from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.interface import Propose
-from epaxos.replica import Replica
-from epaxos.shell.calls.coalescer import Coalescer
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.support.cluster import DELAY_US, ROUND_US, SYNC_US, History, Outcomes, caught_up, outcomes_of_many, quiet
 

@@ -9,15 +9,15 @@ import trio.testing
 
 import epaxos
 from epaxos import cli
-from epaxos.backup.file import open_backup, verify
-from epaxos.config import Config
 from epaxos.engine.apply import applied_log
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.retention import DOUBTED
 from epaxos.engine.snapshot.store import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
-from epaxos.observe.health import Health
+from epaxos.node.backup.file import open_backup, verify
+from epaxos.node.config import Config
+from epaxos.node.observe.health import Health
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import KIB, running, small, until

@@ -9,7 +9,7 @@ import trio
 import epaxos
 from epaxos.command import MAX_KEY_BYTES
 from epaxos.engine.apply.stale_reads import StaleReads
-from epaxos.shell.calls.dispatcher import TURN_S, YIELD_EVERY, YIELD_S
+from epaxos.node.calls.dispatcher import TURN_S, YIELD_EVERY, YIELD_S
 from tests.support.cluster import History, running, small
 from tests.support.edits import SOURCES, open_bank
 

@@ -23,13 +23,13 @@ import trio.testing
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.embedding.admin_port import serve_admin
 from epaxos.machines.interface import PlainLog
 from epaxos.net.tcp import TcpNetwork
-from epaxos.observe.outlet import Outlet
+from epaxos.node.driver import Driver
+from epaxos.node.embedding.admin_port import serve_admin
+from epaxos.node.health.watchdog import Watchdog
+from epaxos.node.observe.outlet import Outlet
 from epaxos.runtime import system, threads
-from epaxos.shell.driver import Driver
-from epaxos.shell.health.watchdog import Watchdog
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S
 from tests.support.modules import MODULES
@@ -122,7 +122,7 @@ async def test_replica_needs_no_thread_once_its_block_has_begun(alone, tmp_path,
         await serve_admin(*arguments)
 
     has_begun = trio.Event()
-    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", late)
+    monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", late)
     async with alone(partial(epaxos.SqliteMachine, tmp_path / "db"), clients=True) as replica:
         with no_threads():
             has_begun.set()
@@ -313,7 +313,7 @@ async def test_replica_failed_is_logged_only_for_a_running_replica(alone, caplog
             await trio.sleep_forever()
 
     has_begun = trio.Event()
-    monkeypatch.setattr("epaxos.shell.incarnation._each_second", each_second)
+    monkeypatch.setattr("epaxos.node.incarnation._each_second", each_second)
     monkeypatch.setattr(Driver, "replay", replay)
     with pytest.raises(kind):
         await program()

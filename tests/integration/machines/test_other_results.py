@@ -10,11 +10,11 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.backup.file import open_backup
-from epaxos.backup.recover import Recovery
-from epaxos.backup.survivors import Survivor
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.machines.opaque import checksum_of
+from epaxos.node.backup.file import open_backup
+from epaxos.node.backup.recover import Recovery
+from epaxos.node.backup.survivors import Survivor
 from tests.support.backups import configure as configure, opened, without_threads
 from tests.support.cluster import running, small, until
 from tests.support.members import reset, wipe

@@ -14,10 +14,10 @@ from epaxos.engine.snapshot import write_pace
 from epaxos.engine.snapshot.store import Snapshots
 from epaxos.errors import Rejected
 from epaxos.messages import MAX_PART_BYTES
-from epaxos.shell.calls import retries
-from epaxos.shell.deploys import stages
-from epaxos.shell.deploys.facts import FETCH_S, RECONNECT_S, facts_of
-from epaxos.shell.deploys.switch import Due
+from epaxos.node.calls import retries
+from epaxos.node.deploys import stages
+from epaxos.node.deploys.facts import FETCH_S, RECONNECT_S, facts_of
+from epaxos.node.deploys.switch import Due
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import SYNC_US, until
 from tests.support.deploys import FAR_US, DearShop, Shop, loading_for, open_shop

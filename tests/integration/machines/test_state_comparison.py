@@ -4,8 +4,8 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.embedding.opening import PlainLog
 from epaxos.engine.snapshot import comparisons, schedule
+from epaxos.node.embedding.opening import PlainLog
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import refuse_calls, set_world
 

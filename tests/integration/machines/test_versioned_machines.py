@@ -8,10 +8,10 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.membership.role import Membership
-from epaxos.observe.health import Health
-from epaxos.peers.report import Report
-from epaxos.shell.deploys.rollout import LOOK_S
+from epaxos.node.deploys.rollout import LOOK_S
+from epaxos.node.membership.role import Membership
+from epaxos.node.observe.health import Health
+from epaxos.node.peers.report import Report
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened

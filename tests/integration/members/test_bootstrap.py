@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.observe.health import Health, broken_links
+from epaxos.node.observe.health import Health, broken_links
 from epaxos.storage.identity import OLDEST_VERSION
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk

@@ -13,9 +13,9 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.engine.submission import NO_CLIENT, Change
-from epaxos.membership import changes
-from epaxos.membership.plan import Plan
-from epaxos.peers import rollback_check, roster
+from epaxos.node.membership import changes
+from epaxos.node.membership.plan import Plan
+from epaxos.node.peers import rollback_check, roster
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.runtime.clock import now_us
 from tests.conftest import ClusterText, MakeConfig

@@ -10,9 +10,9 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.command import Command, Entry
-from epaxos.config import Config
 from epaxos.kv import replies
 from epaxos.kv.machine import PyKv
+from epaxos.node.config import Config
 from epaxos.packing import pack_commands
 from tests.conftest import WITHIN_S, ClusterText
 from tests.support.cluster import running

@@ -12,8 +12,8 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config import Config
-from epaxos.peers.links import Links
+from epaxos.node.config import Config
+from epaxos.node.peers.links import Links
 from epaxos.protocols.registry import BASELINES
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import epaxos
-from epaxos.membership.role import Membership
+from epaxos.node.membership.role import Membership
 from tests.support.cluster import caught_up, running, small, until, write
 from tests.support.packages import mencius, offering
 

@@ -12,11 +12,11 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.batching.pressure import Pressure
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.health.memory_limit import MemoryLimit
+from epaxos.node.ports import admin
 from epaxos.runtime.clock import WALL, now_us
-from epaxos.shell.health.memory_limit import MemoryLimit
-from epaxos.shell.ports import admin
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.cluster import SETTLE_S, Cluster, refuse_calls, running, small, until, write

@@ -7,8 +7,8 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.membership import changes
-from epaxos.membership.plan import Plan
+from epaxos.node.membership import changes
+from epaxos.node.membership.plan import Plan
 from tests.support.cluster import Cluster, until
 from tests.support.members import join, named
 

@@ -10,11 +10,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
-from epaxos.config.limits import LimitsConfig
-from epaxos.config.security import Secret, UserConfig
-from epaxos.membership.settings import SharedSettings
-from epaxos.peers.report import Report
+from epaxos.node.config import Config
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.config.security import Secret, UserConfig
+from epaxos.node.membership.settings import SharedSettings
+from epaxos.node.peers.report import Report
 from tests.conftest import MakeConfig
 from tests.support.certificates import secured
 from tests.support.cluster import Cluster, running, until

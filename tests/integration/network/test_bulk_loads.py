@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import trio
 
-from epaxos.config import Config
-from epaxos.config.limits import LimitsConfig
+from epaxos.node.config import Config
+from epaxos.node.config.limits import LimitsConfig
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.gateway import ask, connected, open_sites, receive, settled
 

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.config import Config
+from epaxos.node.config import Config
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked

@@ -16,12 +16,12 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from epaxos.config.security import TlsConfig
 from epaxos.net.encrypted import RECORD_BYTES, TlsStream
-from epaxos.observe.log import Log
-from epaxos.security import chains
-from epaxos.security.certificates import certificates_of, load
-from epaxos.security.tls import LOOK_EVERY_S, REVOKE_AFTER_S, Tls
+from epaxos.node.config.security import TlsConfig
+from epaxos.node.observe.log import Log
+from epaxos.node.security import chains
+from epaxos.node.security.certificates import certificates_of, load
+from epaxos.node.security.tls import LOOK_EVERY_S, REVOKE_AFTER_S, Tls
 from tests.conftest import MakeConfig
 from tests.support.certificates import Signed, write_pem
 

@@ -11,10 +11,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config.security import Secret
 from epaxos.net.frames import Copy
-from epaxos.peers.connections import PING_EVERY_US
-from epaxos.peers.copies import BUDGET_BYTES, Merger
+from epaxos.node.config.security import Secret
+from epaxos.node.peers.connections import PING_EVERY_US
+from epaxos.node.peers.copies import BUDGET_BYTES, Merger
 from epaxos.runtime import system
 from epaxos.testing.virtual import network
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster

@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
-from epaxos.peers.connections import PING_EVERY_US, QUIET_MIN_US, SILENCE_US, STEP_US
+from epaxos.node.config import Config
+from epaxos.node.peers.connections import PING_EVERY_US, QUIET_MIN_US, SILENCE_US, STEP_US
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
 from tests.support.cluster import ROUND_US, History, Outcomes, caught_up, linked, quiet, tasks

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import trio
 
-from epaxos.config import Address, Config
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
 from epaxos.net.tcp import Eager, TcpNetwork, listen_on, reserve
-from epaxos.observe.log import Log
-from epaxos.terminal.console import EXIT_FAILED, exit_code
+from epaxos.node.config import Address, Config
+from epaxos.node.observe.log import Log
+from epaxos.runtime.terminal.console import EXIT_FAILED, exit_code
 
 pytestmark = pytest.mark.trio
 

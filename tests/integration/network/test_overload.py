@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from epaxos.config import Config
+from epaxos.node.config import Config
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual import network
 from tests.support.cluster import running

@@ -16,12 +16,12 @@ from trio.testing import MockClock
 
 from epaxos import Client, ConfigError, Rejected
 from epaxos.client.route import NotYet
-from epaxos.config import Address, Config
-from epaxos.config.security import Secret, TlsConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import LOGIN_S
-from epaxos.security.certificates import _shake_hands, certificates_of
-from epaxos.security.peer_key import derived
+from epaxos.node.config import Address, Config
+from epaxos.node.config.security import Secret, TlsConfig
+from epaxos.node.security.certificates import _shake_hands, certificates_of
+from epaxos.node.security.peer_key import derived
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig

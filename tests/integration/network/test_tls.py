@@ -22,21 +22,21 @@ from trio.testing import MockClock
 from epaxos import Client, Rejected
 from epaxos.cli import status
 from epaxos.client.access import Encryption
-from epaxos.config import Address, Config
-from epaxos.config.limits import LimitsConfig
-from epaxos.config.security import TlsConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.net.endpoint import Endpoint
-from epaxos.observe.health import Health
-from epaxos.observe.log import Log
-from epaxos.peers.connections import Outbound
-from epaxos.security import handshake
-from epaxos.security.authority import Authority
-from epaxos.security.certificates import _client_context, certificates_of
-from epaxos.security.exposure import Exposure
-from epaxos.security.tls import REVOKE_AFTER_S, Tls
+from epaxos.node.config import Address, Config
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.config.security import TlsConfig
+from epaxos.node.observe.health import Health
+from epaxos.node.observe.log import Log
+from epaxos.node.peers.connections import Outbound
+from epaxos.node.security import handshake
+from epaxos.node.security.authority import Authority
+from epaxos.node.security.certificates import _client_context, certificates_of
+from epaxos.node.security.exposure import Exposure
+from epaxos.node.security.tls import REVOKE_AFTER_S, Tls
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig

@@ -17,11 +17,11 @@ import trio
 
 from epaxos import open_replica
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
 from epaxos.errors import Unknown
 from epaxos.kv.machine import Kv
 from epaxos.net import host
 from epaxos.net.loop import Loop
+from epaxos.node.config import Config
 from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S, ClusterText

@@ -21,14 +21,14 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.embedding import object_port
-from epaxos.embedding.object_port import ObjectPort
+from epaxos.node.embedding import object_port
+from epaxos.node.embedding.object_port import ObjectPort
+from epaxos.node.peers.links import MAX_STRANGERS
+from epaxos.node.ports.open_files import OWN_FILES
 from epaxos.objects import machine
 from epaxos.objects.caller import Caller
 from epaxos.objects.schema import schema_of
-from epaxos.peers.links import MAX_STRANGERS
 from epaxos.runtime import long_calls, system
-from epaxos.shell.ports.open_files import OWN_FILES
 from epaxos.testing import fixtures
 from tests.conftest import WITHIN_S
 from tests.support.certificates import secured

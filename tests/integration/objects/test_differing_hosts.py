@@ -6,8 +6,8 @@ import pytest
 import trio
 
 import epaxos
+from epaxos.node.peers import hosts
 from epaxos.objects.machine import ObjectMachine
-from epaxos.peers import hosts
 from epaxos.sqlite.caller import LOOK_S
 from tests.support.cluster import History, running, until
 

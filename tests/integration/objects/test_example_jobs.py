@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.cluster import running
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.shell.deploys.facts import FETCH_S
+from epaxos.node.deploys.facts import FETCH_S
 from tests.support.cluster import until
 from tests.support.deploys import FAR_US, Shop, open_shop
 

@@ -11,8 +11,8 @@ import trio
 
 import epaxos
 from epaxos.client.link import encode
-from epaxos.config import Address
-from epaxos.embedding.consumer_port import SNAPSHOTS_MAX
+from epaxos.node.config import Address
+from epaxos.node.embedding.consumer_port import SNAPSHOTS_MAX
 from epaxos.testing.fixtures import serve_object as serve_object
 from tests.conftest import WITHIN_S
 

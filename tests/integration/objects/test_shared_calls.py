@@ -7,14 +7,14 @@ import pytest
 import trio
 
 import epaxos
-from epaxos import cbor
 from epaxos.client import shared_calls
 from epaxos.client.link import Link
-from epaxos.embedding import admin_port, object_port
+from epaxos.engine.sessions.stamps import RESULT_BYTES, WIDE_CALLS, WIDE_WINDOW
+from epaxos.node.embedding import admin_port, object_port
 from epaxos.objects.commands import parse
 from epaxos.objects.proxy import binding_of
 from epaxos.objects.schema import schema_of
-from epaxos.sessions.stamps import RESULT_BYTES, WIDE_CALLS, WIDE_WINDOW
+from epaxos.runtime import cbor
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.client_ports import Ports
 from tests.support.cluster import History, place, set_world, until
@@ -86,7 +86,7 @@ def opened(autojump_clock, make_config, monkeypatch):
             return calls
 
         ports = Ports(monkeypatch)
-        monkeypatch.setattr("epaxos.embedding.opening.serve_admin", admin_port.serve_admin)
+        monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
         monkeypatch.setattr("epaxos.objects.handler.calls_in", calls_in)
         monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
         monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", ports.connect)

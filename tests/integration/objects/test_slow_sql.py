@@ -14,8 +14,8 @@ import trio
 import epaxos
 from epaxos import client
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
-from epaxos.embedding import admin_port
+from epaxos.node.config import Config
+from epaxos.node.embedding import admin_port
 from epaxos.sqlite import dry_runs, machine, wal
 from epaxos.sqlite.reader import Reader
 from epaxos.testing.checkers.linearizability import Operation, Verdict, check
@@ -204,7 +204,7 @@ async def test_a_query_that_times_out_names_slow_ones_or_the_majority(
     autojump_clock, make_config, monkeypatch, is_worker
 ):
     ports, config = Ports(monkeypatch), make_config(3)
-    monkeypatch.setattr("epaxos.embedding.opening.serve_admin", admin_port.serve_admin)
+    monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
     monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
     monkeypatch.setitem(client.Client.__init__.__kwdefaults__, "connect", ports.connect)
     async with running(config, epaxos.SqliteMachine) as cluster:

@@ -11,8 +11,8 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.embedding import object_port
-from epaxos.shell.calls import waiting
+from epaxos.node.calls import waiting
+from epaxos.node.embedding import object_port
 from tests.support.cluster import DELAY_US, cut_off, running
 
 FREE = "SELECT id FROM job"

@@ -14,14 +14,14 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.cli.health import show, show_without
 from epaxos.cli.status import troubles
-from epaxos.config import Address, Config, LeaderConfig, ReplicaConfig
 from epaxos.engine.reconfiguration import Reconfiguration
-from epaxos.observe.health import NO_MAJORITY, PORT_FULL, Health, Status, why_needed
+from epaxos.node.config import Address, Config, LeaderConfig, ReplicaConfig
+from epaxos.node.health.readiness import NEW_EPOCH_S
+from epaxos.node.observe.health import NO_MAJORITY, PORT_FULL, Health, Status, why_needed
 from epaxos.protocols.interface import NEVER
 from epaxos.protocols.registry import BASELINES, PROTOCOLS
 from epaxos.runtime.clock import WALL
-from epaxos.shell.health.readiness import NEW_EPOCH_S
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
 from tests.support.cluster import SETTLE_S, History, refuse_calls, running, until

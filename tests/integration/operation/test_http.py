@@ -18,13 +18,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from epaxos import Config, ConfigError, EpaxosError, Replica, VersionedMachine, open_replica
-from epaxos.embedding.foreign import SyncReplica
-from epaxos.embedding.opening import PlainLog
-from epaxos.monitor import pages, server
-from epaxos.monitor.public import HIDDEN
-from epaxos.monitor.subject import CONNECTIONS_MAX
-from epaxos.observe.health import AWAITS_CODE
-from epaxos.observe.log import Log
+from epaxos.node.embedding.foreign import SyncReplica
+from epaxos.node.embedding.opening import PlainLog
+from epaxos.node.monitor import pages, server
+from epaxos.node.monitor.public import HIDDEN
+from epaxos.node.monitor.subject import CONNECTIONS_MAX
+from epaxos.node.observe.health import AWAITS_CODE
+from epaxos.node.observe.log import Log
 from tests.conftest import WITHIN_S
 
 ALONE = 'cluster = "test"\n[[replica]]\nname = "CA"\npeer = "127.0.0.1:0"\nclient = "127.0.0.1:0"\n'

@@ -16,11 +16,11 @@ import trio
 
 from epaxos import Client, Config, ConfigError, open_replica
 from epaxos.client.link import encode
-from epaxos.config import Address
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
-from epaxos.observe.log import Log
+from epaxos.node.config import Address
+from epaxos.node.observe.log import Log
 from tests.conftest import WITHIN_S, ClusterText
 from tests.kit.operations.hosts import Host
 from tests.kit.operations.world import FILE, World
@@ -41,7 +41,7 @@ Remote = Callable[..., None]
 def remote(monkeypatch: pytest.MonkeyPatch) -> Remote:
     """Let the hosts that begin with a prefix count as beyond the loopback. Tests listen only on the loopback."""
     return lambda prefix="": monkeypatch.setattr(
-        "epaxos.security.exposure.is_loopback", lambda host: not host.startswith(prefix)
+        "epaxos.node.security.exposure.is_loopback", lambda host: not host.startswith(prefix)
     )
 
 

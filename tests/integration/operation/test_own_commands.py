@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import LeaderConfig
 from epaxos.errors import Rejected, Unknown
-from epaxos.observe.health import Health
+from epaxos.node.config import LeaderConfig
+from epaxos.node.observe.health import Health
 from epaxos.protocols.registry import PROTOCOLS
 from tests.conftest import MakeConfig
 from tests.support.cluster import SETTLE_S, Cluster, running, until

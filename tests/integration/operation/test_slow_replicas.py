@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from epaxos.cli.status import troubles
 from epaxos.client import Client
-from epaxos.observe.health import Health
+from epaxos.node.observe.health import Health
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
 from tests.support.cluster import Cluster, History, come_near, linked, running, until

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from epaxos.peers.connections import STEP_US
+from epaxos.node.peers.connections import STEP_US
 from tests.support.cluster import running, small
 from tests.support.members import put
 

@@ -11,9 +11,9 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from epaxos.cli.top import View, optimum_us
-from epaxos.config import LeaderConfig
-from epaxos.observe.health import Health, Status
-from epaxos.observe.recent import RECENT_S
+from epaxos.node.config import LeaderConfig
+from epaxos.node.observe.health import Health, Status
+from epaxos.node.observe.recent import RECENT_S
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig

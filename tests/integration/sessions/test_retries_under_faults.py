@@ -14,9 +14,9 @@ import trio
 
 import epaxos
 from epaxos.client import objects
-from epaxos.embedding.admin_port import serve_admin
 from epaxos.kv.machine import Kv
-from epaxos.sessions.session import close_session
+from epaxos.node.calls.session import close_session
+from epaxos.node.embedding.admin_port import serve_admin
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.client_ports import Ports
 from tests.support.cluster import DELAY_US, NOWHERE, History, at_step, cut_off, linked, until
@@ -61,8 +61,10 @@ class Program:
         await linked(self.cluster)
 
     async def worker(self, cls):
-        self.monkeypatch.setattr("epaxos.embedding.opening.serve_admin", serve_admin)
-        self.monkeypatch.setattr("epaxos.embedding.admin_port.doorman", lambda *_: nullcontext())  # it needs sockets
+        self.monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", serve_admin)
+        self.monkeypatch.setattr(
+            "epaxos.node.embedding.admin_port.doorman", lambda *_: nullcontext()
+        )  # it needs sockets
         self.monkeypatch.setattr(objects, "_ObjectClient", partial(objects._ObjectClient, connect=self.ports.connect))
         return await self.enter(epaxos.connect(cls, self.cluster.config, timeout_s=PATIENCE_S))
 

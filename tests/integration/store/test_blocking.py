@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
 from epaxos.kv import replies
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.fake_replica import request
 from tests.support.gateway import Sites, ask, open_sites

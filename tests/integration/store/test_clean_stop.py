@@ -13,9 +13,9 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
-from epaxos.config import Config
-from epaxos.embedding import object_port
 from epaxos.net.endpoint import DRAIN_S
+from epaxos.node.config import Config
+from epaxos.node.embedding import object_port
 from tests.conftest import WITHIN_S
 from tests.support.gateway import ask, receive_rest, serve_fake, words
 from tests.support.serving import Served, each_way, served

@@ -1,4 +1,4 @@
-"""Clean stops of several replicas lose no job, and wait no longer than they must. See `epaxos/shell/stop.py`."""
+"""Clean stops of several replicas lose no job, and wait no longer than they must. See `epaxos/node/stop.py`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from epaxos.net.endpoint import DRAIN_MAX_S, DRAIN_S
-from epaxos.shell.stop import ANSWER_S
+from epaxos.node.stop import ANSWER_S
 from epaxos.testing.virtual.network import Wire
 from tests.support.cluster import DELAY_US, ROUND_US, linked
 from tests.support.gateway import ask, receive_rest, said, words

@@ -7,10 +7,10 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.command import WHOLE, Entry
-from epaxos.config import Config
 from epaxos.kv import slow_log
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.server.transaction import MAX_WATCHED
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.gateway import Site, ask, expect, open_sites, receive, words
 

@@ -11,15 +11,15 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.config import Config
-from epaxos.config.reload import LiveConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
-from epaxos.peers.links import MAX_STRANGERS
+from epaxos.node.config import Config
+from epaxos.node.config.reload import LiveConfig
+from epaxos.node.driver import Driver
+from epaxos.node.health import heap, memory_limit
+from epaxos.node.peers.links import MAX_STRANGERS
+from epaxos.node.ports.open_files import OWN_FILES
 from epaxos.runtime import system
-from epaxos.shell.driver import Driver
-from epaxos.shell.health import heap, memory_limit
-from epaxos.shell.ports.open_files import OWN_FILES
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.client_ports import Listener

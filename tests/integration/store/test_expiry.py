@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
 from epaxos.kv.machine import PyKv
+from epaxos.node.config import Config
 from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import BEGAN_US, VirtualCluster
 from tests.conftest import ClusterText

@@ -10,12 +10,12 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.server.context import CONNECTION_BYTES
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.encrypted import TlsStream
 from epaxos.net.endpoint import carry
 from epaxos.net.loop import Loop
+from epaxos.node.config.limits import LimitsConfig
 from tests.conftest import WITHIN_S
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import Site

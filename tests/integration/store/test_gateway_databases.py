@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import USERS, Site

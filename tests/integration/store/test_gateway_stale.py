@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.client import Client, ResponseError, Stale
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.gateway import Sites, connected, open_sites, receive

@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from epaxos.command import Batch
-from epaxos.config.limits import LimitsConfig
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import BatchNumber
 from epaxos.kv.keyspace.channels import CHANNEL
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.subscriptions import MAX_CHANNELS, MAX_PATTERNS
+from epaxos.node.config.limits import LimitsConfig
 from tests.support.fake_replica import FakeReplica, request
 from tests.support.gateway import LIMITS, connected, receive, receive_rest, settled
 

@@ -13,8 +13,6 @@ import trio.testing
 
 from epaxos.client import Client, ResponseError
 from epaxos.command import READ, WHOLE
-from epaxos.config import Address
-from epaxos.config.limits import LimitsConfig
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
@@ -22,6 +20,8 @@ from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.transaction import MAX_WATCHED
+from epaxos.node.config import Address
+from epaxos.node.config.limits import LimitsConfig
 from epaxos.packing import footprint, key_hash, unpack_commands
 from tests.support.fake_replica import SECRET, FakeReplica, request
 from tests.support.gateway import connected, expect, receive, receive_rest, settled, words

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.config import Config
-from epaxos.config.cluster import LeaderConfig
 from epaxos.kv.machine import Kv
 from epaxos.kv.saved import load_records
+from epaxos.node.config import Config
+from epaxos.node.config.cluster import LeaderConfig
 from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.support.backups import without_threads

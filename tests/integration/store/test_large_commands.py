@@ -7,7 +7,7 @@ import trio
 
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.pending import Pending
-from epaxos.shell.health import heap
+from epaxos.node.health import heap
 from tests.support.cluster import quiet, running
 from tests.support.gateway import Site
 

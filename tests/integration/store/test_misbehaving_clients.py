@@ -12,10 +12,10 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.client import Client
-from epaxos.config import Address, Config
 from epaxos.engine.batching.pressure import MemoryFull
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.server.connection import Connection
+from epaxos.node.config import Address, Config
 from epaxos.testing.virtual.network import Wire
 from tests.conftest import ClusterText
 from tests.support.cluster import ROUND_US, at_step, tasks

@@ -13,8 +13,8 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 import epaxos
 from epaxos.client import Client
-from epaxos.config import Config
 from epaxos.kv.server import local
+from epaxos.node.config import Config
 from epaxos.protocols.registry import PROTOCOLS
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.cluster import ROUND_US, quiet, running

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from epaxos.errors import ProtocolError
-from epaxos.peers.polls import PollFrame
+from epaxos.node.peers.polls import PollFrame
 from tests.support.redis_link import SITES, linked_store
 
 pytestmark = pytest.mark.trio
@@ -68,7 +68,7 @@ async def test_pubsub_fails_while_a_linked_peer_is_silent(autojump_clock):
 async def test_pubsub_is_refused_beyond_its_bounds(autojump_clock, monkeypatch, bound, value, why):
     async with linked_store() as (_, link):
         await (await link("VA"))("SUBSCRIBE", "x" * 1_000)
-        monkeypatch.setattr(f"epaxos.peers.polls.{bound}", value)
+        monkeypatch.setattr(f"epaxos.node.peers.polls.{bound}", value)
         assert why in str(await (await link("CA"))("PUBSUB", "CHANNELS"))
 
 

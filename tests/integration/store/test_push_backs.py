@@ -10,9 +10,9 @@ from epaxos.engine.intake import CLIENTS_WAIT_PERCENT
 from epaxos.engine.submission import Backlog, too_new
 from epaxos.kv.machine import Kv
 from epaxos.kv.parse.commands import plan
-from epaxos.membership.changes import Job
-from epaxos.membership.plan import Plan
 from epaxos.net.endpoint import DRAIN_S
+from epaxos.node.membership.changes import Job
+from epaxos.node.membership.plan import Plan
 from tests.support.fake_replica import request
 from tests.support.gateway import Site, ask, receive_rest, settled, words
 from tests.support.kv import LIMITS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from epaxos.config import Config
+from epaxos.node.config import Config
 from tests.support.gateway import Site, ask, open_sites, said, settled, words
 
 pytestmark = pytest.mark.trio

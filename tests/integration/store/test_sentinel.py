@@ -11,9 +11,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
 from epaxos.errors import ConfigError, Rejected
 from epaxos.kv.server.sites import BACK_AFTER_S
+from epaxos.node.config import Config
 from tests.conftest import ClusterText
 from tests.support.client_ports import Ports, learner, serving
 from tests.support.cluster import Cluster

@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.config import Config
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
+from epaxos.node.config import Config
 from epaxos.runtime.clock import now_us
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair

@@ -19,8 +19,8 @@ from epaxos.bench.harness.options import Flag, OnMatrix, flags_of
 from epaxos.bench.harness.virtual import SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
-from epaxos.terminal.amount import POSITIVE, Amount
-from epaxos.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.amount import POSITIVE, Amount
+from epaxos.runtime.terminal.tables import Column, ms, render
 from epaxos.topology import bounds
 
 HOT_KEY: Final = b"hot"

@@ -34,8 +34,8 @@ from epaxos.bench.load.schedule import OUTCOME_UNKNOWN
 from epaxos.client.link import failure
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
-from epaxos.terminal.amount import POSITIVE
-from epaxos.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.amount import POSITIVE
+from epaxos.runtime.terminal.tables import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.history import History, Load
 from epaxos.topology import Matrix

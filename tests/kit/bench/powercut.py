@@ -33,7 +33,7 @@ import trio
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import Flag, flags_of
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.terminal.tables import Column, render
+from epaxos.runtime.terminal.tables import Column, render
 from epaxos.topology.lab import machine
 from tests.kit.bench.powercut_guest import SHARED, SITES, WORD
 

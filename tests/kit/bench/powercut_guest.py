@@ -22,20 +22,20 @@ from typing import Any, Final
 import lmdb
 import trio
 
-from epaxos.backup.file import quiet
-from epaxos.backup.playback import apply
-from epaxos.backup.recover import recovered
 from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.command import LAST_VERSION, READ, Batch, Entry
-from epaxos.config import Config
 from epaxos.ids import UNNAMED
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv
+from epaxos.node.backup.file import quiet
+from epaxos.node.backup.playback import apply
+from epaxos.node.backup.recover import recovered
+from epaxos.node.config import Config
 from epaxos.packing import pack_commands
+from epaxos.runtime.terminal.pidfd import pidfd_open
 from epaxos.runtime.unix import os
 from epaxos.storage import wal_file
 from epaxos.storage.syncer import PureWorker, Syncer
-from epaxos.terminal.pidfd import pidfd_open
 
 SITES: Final = ("A", "B", "C", "D", "E")
 """The names of the replicas. A smaller cluster has the first ones."""

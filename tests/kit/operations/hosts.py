@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from epaxos.config import Address
 from epaxos.kv.machine import PyKv
-from epaxos.shell.driver import Driver
+from epaxos.node.config import Address
+from epaxos.node.driver import Driver
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.testing.virtual.disk import VirtualDisk
 

@@ -10,7 +10,7 @@ from typing import Self
 
 import trio
 
-from epaxos.config import Address
+from epaxos.node.config import Address
 from tests.kit.operations.agenda import Agenda
 from tests.kit.operations.connection import Path, Socket
 from tests.kit.operations.hosts import PROCESS, Host

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from epaxos.peers.bootstrap import Bootstrap
-from epaxos.peers.hello import Hello
+from epaxos.node.peers.bootstrap import Bootstrap
+from epaxos.node.peers.hello import Hello
 
 
 def older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
@@ -23,5 +23,5 @@ def older(me: Hello, names: tuple[str, ...], *more: Any) -> Bootstrap:
 @contextmanager
 def older_bootstrap() -> Iterator[None]:
     """A replica that starts in this block on an empty directory links at once, and has the cluster's name as its id."""
-    with patch("epaxos.peers.rollback_check.Bootstrap", older):
+    with patch("epaxos.node.peers.rollback_check.Bootstrap", older):
         yield

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from epaxos import Config, cli
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 
 
 def test_each_host_counts_its_own_ports(capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,12 +7,12 @@ import sys
 import pytest
 
 from epaxos.cli.backup import _reporting
-from epaxos.terminal.console import echo
+from epaxos.runtime.terminal.console import echo
 
 PROGRAM = """
 import sys, click
 from epaxos.errors import Rejected, Unknown
-from epaxos.terminal.console import Console, run_line
+from epaxos.runtime.terminal.console import Console, run_line
 
 @click.command()
 @click.argument("outcome")

@@ -10,7 +10,7 @@ import pytest
 
 BEGINNING = """
 from epaxos.cli.replica import _be_a_replica
-from epaxos.shell.health.heap import MALLOC, FreedMemory, Pools, sizes
+from epaxos.node.health.heap import MALLOC, FreedMemory, Pools, sizes
 
 _be_a_replica()
 bytes(1 << 24)  # the C library learns from this one to keep smaller blocks
@@ -49,8 +49,8 @@ def test_freed_memory_goes_back_to_the_system(burst: str) -> None:
 
 NEAR_THE_LIMIT = """
 import io, mmap
-from epaxos.observe.log import Log
-from epaxos.shell.health.memory_limit import MemoryLimit, Pressure
+from epaxos.node.observe.log import Log
+from epaxos.node.health.memory_limit import MemoryLimit, Pressure
 
 blocks = [b"x" * (250_000 + size) for size in range(600)]
 del blocks[:100]

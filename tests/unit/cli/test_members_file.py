@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from epaxos.cli.members import current_tables
-from epaxos.config import Address, Config
-from epaxos.config.writing import replica_tables, rewritten
 from epaxos.errors import ConfigError
+from epaxos.node.config import Address, Config
+from epaxos.node.config.writing import replica_tables, rewritten
 from epaxos.quorums import MAX_REPLICAS
 
 OLD = """\

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.config import Config
-from epaxos.config.watched import WatchedFile
-from epaxos.security.users import Users
+from epaxos.node.config import Config
+from epaxos.node.config.watched import WatchedFile
+from epaxos.node.security.users import Users
 
 TEXT = """cluster = "shop"
 password = { file = "password" }

@@ -23,11 +23,20 @@ from epaxos.engine.batching.context import Context
 from epaxos.engine.batching.copies import Copies
 from epaxos.engine.batching.headroom import LARGE_BYTES, MEASURED_BYTES
 from epaxos.engine.batching.slices import CommandSlice
+from epaxos.engine.sessions.stamps import (
+    CopyOf,
+    NumberUsed,
+    Opening,
+    SessionId,
+    Stamp,
+    fingerprint_of,
+    stamp_of,
+    stamped,
+)
+from epaxos.engine.sessions.table import Sessions
 from epaxos.engine.submission import Cancel, Limits, Submit, SubmitCoalesced, SubmitSingly
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands, unpack_commands
-from epaxos.sessions.stamps import CopyOf, NumberUsed, Opening, SessionId, Stamp, fingerprint_of, stamp_of, stamped
-from epaxos.sessions.table import Sessions
 
 WRITE, GET, TIMED, NEW, PUBLISH, LARGE, HUGE = range(1, 8)
 GROWTH_BYTES = {LARGE: LARGE_BYTES, HUGE: MEASURED_BYTES}

@@ -11,9 +11,9 @@ from hypothesis import given, settings, strategies as st
 
 from epaxos.command import HEADER, NOP, READ, WHOLE, Batch
 from epaxos.errors import ProtocolError
-from epaxos.execution.interface import GAPS_MAX, SccIds
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, zero
 from epaxos.packing import footprint, pack_barrier
+from epaxos.protocols.execution.interface import GAPS_MAX, SccIds
 from tests.unit.execution.graphs import (
     A1,
     A2,

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from epaxos.command import NOP, READ
-from epaxos.execution.total import TotalExecutor
 from epaxos.ids import Frontier
+from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import index_id
 from tests.unit.execution.graphs import batch, id_at, run, write
 

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from epaxos.command import CONT, MAX_ENTRIES, MAX_KEY_BYTES, READ, RESERVED, WHOLE, Entry
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv import replies
 from epaxos.kv.commands import expiry, groups, stream_info, streams
 from epaxos.kv.commands.operations import TYPED, pack_args
@@ -20,6 +19,7 @@ from epaxos.kv.machine import OPERATIONS, PyKv
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.kv.parse.table import TABLE, Shape
+from epaxos.node.config.limits import LimitsConfig
 
 LIMITS = ParseLimits.of(LimitsConfig())
 

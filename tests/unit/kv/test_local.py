@@ -7,7 +7,6 @@ import json
 import hiredis
 import pytest
 
-from epaxos.config.limits import LimitsConfig
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.notifications import Notifications
 from epaxos.kv.parse.commands import plan
@@ -17,7 +16,8 @@ from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.context import Client, Context, Server, Traffic
 from epaxos.kv.server.local import answer
 from epaxos.kv.server.shares import Shares
-from epaxos.security.users import Users
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.node.security.users import Users
 from tests.support.fake_replica import FakeReplica
 
 LIMITS = ParseLimits.of(LimitsConfig())

@@ -7,7 +7,7 @@ import math
 import pytest
 from hypothesis import given, strategies as st
 
-from epaxos.observe.histogram import MAX_VALUE, Histogram
+from epaxos.node.observe.histogram import MAX_VALUE, Histogram
 
 values = st.integers(0, 1 << 20) | st.integers(0, MAX_VALUE)
 

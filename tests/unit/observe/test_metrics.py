@@ -10,7 +10,7 @@ import pytest
 from epaxos.command import READ, Batch, Entry
 from epaxos.engine.turn import Turn
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.observe.metrics import BUCKETS_US, Metrics
+from epaxos.node.observe.metrics import BUCKETS_US, Metrics
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import Note
 

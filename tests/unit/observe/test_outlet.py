@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.observe.log import Log
-from epaxos.observe.outlet import QUEUE_BYTES, Outlet, unwaited
+from epaxos.node.observe.log import Log
+from epaxos.node.observe.outlet import QUEUE_BYTES, Outlet, unwaited
 from tests.conftest import WITHIN_S
 
 

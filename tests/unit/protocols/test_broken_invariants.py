@@ -10,7 +10,7 @@ from epaxos.protocols.epaxos.messages import Accept, Commit, PreAccept
 from epaxos.protocols.interface import Checkpoint, Now, Receive, Save
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.registry import PROTOCOLS
-from epaxos.terminal.console import exit_code, foreseen
+from epaxos.runtime.terminal.console import exit_code, foreseen
 from epaxos.testing.byhand import ByHand, set_
 
 X = InstanceId(0, 1, 0)

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from epaxos import cbor
 from epaxos.errors import InvariantBroken, StorageError
 from epaxos.ids import Frontier
 from epaxos.protocols.interface import Event, GarbageCollect, Now, ProtocolConfig, Start, index_id
@@ -14,6 +13,7 @@ from epaxos.protocols.leader.entries import BASE_KEY, Base, encode_base, entry_k
 from epaxos.protocols.leader.protocol import TICK
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK
 from epaxos.protocols.raft.protocol import Raft
+from epaxos.runtime import cbor
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.byhand import ByHand, append

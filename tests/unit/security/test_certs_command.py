@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from epaxos.cli.app import run
-from epaxos.security import authority
+from epaxos.node.security import authority
 from tests.conftest import ClusterText
 
 Certs = Callable[..., Any]

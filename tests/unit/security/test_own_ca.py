@@ -10,7 +10,7 @@ import pytest
 
 from epaxos import Config
 from epaxos.cli.app import run
-from epaxos.security.certificates import load
+from epaxos.node.security.certificates import load
 from tests.conftest import ClusterText
 
 pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")

@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives import serialization
 from epaxos import Client, Config, ConfigError
 from epaxos.cli.app import run
 from epaxos.client.access import Login
-from epaxos.config.security import Secret
-from epaxos.security.certificates import load
-from epaxos.security.users import Users, needs_admin
+from epaxos.node.config.security import Secret
+from epaxos.node.security.certificates import load
+from epaxos.node.security.users import Users, needs_admin
 from tests.conftest import ClusterText, MakeConfig
 from tests.support.certificates import corrupt, secured
 

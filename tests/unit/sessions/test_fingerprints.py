@@ -3,7 +3,7 @@
 from itertools import product
 
 from epaxos.command import Entry
-from epaxos.sessions.stamps import (
+from epaxos.engine.sessions.stamps import (
     WINDOW,
     Applied,
     CopyOf,
@@ -15,7 +15,7 @@ from epaxos.sessions.stamps import (
     stamp_of,
     stamped,
 )
-from epaxos.sessions.table import PINNED_MAX, Sessions
+from epaxos.engine.sessions.table import PINNED_MAX, Sessions
 
 ID, COMMAND = SessionId(0, 1, 1), (Entry(1, 0, b"k", b""),)
 

@@ -8,10 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.command import READ, Entry
-from epaxos.errors import ProtocolError, Rejected, Unknown
-from epaxos.kv.keyspace.codes import Op
-from epaxos.packing import pack_commands, unpack_commands
-from epaxos.sessions.stamps import (
+from epaxos.engine.sessions.stamps import (
     RESULT_BYTES,
     WIDE_CALLS,
     WINDOW,
@@ -25,7 +22,10 @@ from epaxos.sessions.stamps import (
     pack_open,
     stamped,
 )
-from epaxos.sessions.table import NumberSet, Sessions
+from epaxos.engine.sessions.table import NumberSet, Sessions
+from epaxos.errors import ProtocolError, Rejected, Unknown
+from epaxos.kv.keyspace.codes import Op
+from epaxos.packing import pack_commands, unpack_commands
 
 SECRET = bytes(16)
 S = SessionId(1, 2, 3)

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from epaxos.errors import Refused
-from epaxos.observe.findings import Findings
-from epaxos.shell.health.scrubber import Scrubber
+from epaxos.node.health.scrubber import Scrubber
+from epaxos.node.observe.findings import Findings
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.scrub import Scrub
 from epaxos.storage.wal_store import WalStore

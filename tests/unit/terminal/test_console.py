@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from epaxos import cli
-from epaxos.terminal.console import Console
+from epaxos.runtime.terminal.console import Console
 
 DATA = "é\x1b[2J\x1b]0;title\x07\r\x9b"
 Capture = pytest.CaptureFixture[str]

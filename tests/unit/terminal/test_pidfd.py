@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from epaxos.terminal.pidfd import pidfd_open, pidfd_send_signal
+from epaxos.runtime.terminal.pidfd import pidfd_open, pidfd_send_signal
 from tests.conftest import WITHIN_S
 
 

@@ -8,8 +8,8 @@ import click
 import pytest
 
 from epaxos.errors import ConfigError
-from epaxos.terminal.console import Console, run_line
-from epaxos.terminal.progress import ProgressLine
+from epaxos.runtime.terminal.console import Console, run_line
+from epaxos.runtime.terminal.progress import ProgressLine
 
 
 @pytest.mark.parametrize("width", [30, 80])

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from hypothesis import given, strategies as st
 
 from epaxos.errors import ConfigError
-from epaxos.terminal.console import run_line
+from epaxos.runtime.terminal.console import run_line
 from epaxos.topology import Matrix, builtin_names, load
 from epaxos.topology.__main__ import topology
 from epaxos.topology.files import parse

@@ -12,9 +12,9 @@ from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
 from epaxos.engine.snapshot.checks import CHECKS, read_checks
 from epaxos.engine.snapshot.store import read_manifests
-from epaxos.execution.interface import SccIds
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.protocols.interface import Order
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums

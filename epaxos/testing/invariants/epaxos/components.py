@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from epaxos.execution.interface import SccIds
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.base import Invariant
 

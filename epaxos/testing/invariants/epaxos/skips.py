@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from epaxos.command import NOP, Batch, Payload
-from epaxos.execution.interface import SccIds
 from epaxos.ids import InstanceId, Vector, covers
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.protocols.interface import Order
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant

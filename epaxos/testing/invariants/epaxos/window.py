@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from epaxos.execution.interface import SccIds
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import PreAccept
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from epaxos.execution.interface import SccIds
 from epaxos.ids import ReplicaId
+from epaxos.protocols.execution.interface import SccIds
 from epaxos.protocols.interface import Note
 from epaxos.testing.byhand import LETTERS, InFlightMessage
 from epaxos.testing.scenarios import commands

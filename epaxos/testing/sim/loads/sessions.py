@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Final
 
 from epaxos.command import writing
+from epaxos.engine.sessions.stamps import Ended, Numbers, SessionId, Stamp, pack_end, pack_open, stamped
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands
-from epaxos.sessions.stamps import Ended, Numbers, SessionId, Stamp, pack_end, pack_open, stamped
 from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Violation
 from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.merging import Member, Merger

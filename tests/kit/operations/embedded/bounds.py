@@ -22,9 +22,9 @@ CONSTANTS: Final = (
     "epaxos.engine.apply.results.SUMMED_BYTES",
     "epaxos.engine.apply.session_expiry.ENDS_MAX",
     "epaxos.engine.snapshot.fetch.UNSYNCED_BYTES",
-    "epaxos.backup.restore.BACKLOG_BYTES",
-    "epaxos.sessions.stamps.RESULT_BYTES",
-    "epaxos.shell.calls.many.SESSIONS_MAX",
+    "epaxos.node.backup.restore.BACKLOG_BYTES",
+    "epaxos.engine.sessions.stamps.RESULT_BYTES",
+    "epaxos.node.calls.many.SESSIONS_MAX",
 )
 FIELDS: Final = ("results_bytes", "batch_reply_bytes", "unsynced_reply_bytes", "logged_reply_bytes")
 """The fields of `InternalLimits` that shrink with them."""

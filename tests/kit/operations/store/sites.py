@@ -21,8 +21,8 @@ from epaxos.kv.server.blocking import Waiting
 from epaxos.kv.server.gateway import Gateway, serve_clients
 from epaxos.kv.server.gateways import Gateways
 from epaxos.net.tcp import listen_on
-from epaxos.observe.log import Log
-from epaxos.terminal.console import run_line
+from epaxos.node.observe.log import Log
+from epaxos.runtime.terminal.console import run_line
 from tests.kit.operations.cluster import Cluster
 from tests.kit.operations.commands import Program
 from tests.kit.operations.hosts import PROCESS, Host, Process

@@ -1,0 +1,54 @@
+"""Computing the state of a backup, or of one stopped directory, without a cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from epaxos.errors import ConfigError
+from epaxos.machines.hosted import HostedMachine
+from epaxos.machines.interface import BatchMachine, DurableMachine, StateMachine
+from epaxos.node.backup.file import Progress, open_backup, quiet
+from epaxos.node.backup.playback import apply
+from epaxos.node.backup.recover import recovered
+from epaxos.objects.machine import ObjectMachine
+from epaxos.objects.replicated import Replicated
+from epaxos.storage.identity import takes_machine
+
+
+def load_state(
+    source: str | Path, machine: StateMachine | BatchMachine | Replicated, *, progress: Progress | None = None
+) -> dict[str, Any]:
+    """Give a new machine the state of a backup file, or that which `recover` finds in one stopped directory. It blocks.
+
+    A database is committed. Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError
+    and MachineError.
+    """
+    if isinstance(machine, Replicated):
+        return load_state(source, ObjectMachine(lambda: machine), progress=progress)
+    if not isinstance(machine, StateMachine | BatchMachine):
+        raise TypeError(f"machine is a new StateMachine or Replicated object, not {machine!r}")
+    path, progress = Path(source), progress or quiet
+    with ExitStack() as stack:
+        if path.is_dir():
+            backup, _ = stack.enter_context(recovered([path], progress))
+        else:
+            backup = stack.enter_context(open_backup(path, progress))
+        name = getattr(machine, "machine_name", BatchMachine.machine_name)
+        if not takes_machine(backup.manifest.machine, name):
+            raise ConfigError(
+                f"{path}: is for the state machine {backup.manifest.machine!r}, not {name!r}. Read it with that "
+                "machine, through `epaxos.load_state`"
+            )
+        if isinstance(machine, DurableMachine) and machine.committed():
+            raise ConfigError("the machine's database is that of a replica: give `load_state` a machine with a new one")
+        progress("loading the state")
+        hosted = HostedMachine(machine, None) if isinstance(machine, StateMachine) else machine
+        guard = hosted.guard if isinstance(hosted, HostedMachine) else None
+        if guard is not None:
+            guard.start(b"")
+        applier = apply(backup, hosted)
+        if isinstance(machine, DurableMachine):
+            (guard or machine).commit(b"")  # no position, since it belongs to no data directory
+        return backup.summary() | {"newest_ms": applier.newest_ms}

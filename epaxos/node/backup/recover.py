@@ -1,0 +1,479 @@
+"""Recovery: make a backup from the disks of stopped replicas.
+
+1. The protocol runs on copies (`rerun.py`). If a Barrier executes, no acknowledged write is lost or reordered.
+2. The backup takes the newest intact snapshot, or none if the log is whole. Then it takes every batch
+   that a survivor has executed after it. Executed sets are closed under conflicts, so appending one survivor's further
+   batches to another's gives a valid order.
+3. Without the Barrier, `Protocol.salvage` adds the batches that no survivor could execute.
+4. A backup that no release of a replicated object could restore is refused.
+5. It also takes as much of the history before the snapshot as the survivors have. That of a plain log has no snapshot.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from epaxos.command import HEADER, Batch
+from epaxos.engine.apply.applied_log import SALVAGED, LoggedBatch
+from epaxos.engine.apply.applier import Applier
+from epaxos.engine.epochs.configuration import Configuration, stop_of
+from epaxos.engine.epochs.non_voter import Position
+from epaxos.engine.snapshot.checks import Comparison
+from epaxos.engine.snapshot.parts import chunks_of
+from epaxos.engine.snapshot.retention import doubted_before
+from epaxos.engine.snapshot.store import IS_PLAIN_LOG, RETAINS_ALL, Condition, SnapshotManifest, Snapshots
+from epaxos.errors import StorageError
+from epaxos.ids import BatchNumber, Frontier, InstanceId
+from epaxos.machines.empty import EmptyMachine
+from epaxos.node.backup.export import executed_batches
+from epaxos.node.backup.file import Backup, Draft, Manifest, Pipe, Progress, Standing, belongs, open_output, quiet
+from epaxos.node.backup.histories import Histories
+from epaxos.node.backup.playback import mixed_methods
+from epaxos.node.backup.rerun import Copy, Rerun
+from epaxos.node.backup.survivors import Survivor, blaming, open_survivors
+from epaxos.packing import count_commands
+from epaxos.protocols.interface import Evidence
+from epaxos.protocols.registry import spec_of
+from epaxos.quorums import quorums
+from epaxos.storage.damage import CorruptPart, is_corrupt
+from epaxos.storage.identity import MACHINE_KEY_VALUE, OLDEST_VERSION
+from epaxos.storage.memory import MemoryDisk
+
+
+class Doubt(IntEnum):
+    """The reason not to trust a snapshot, the slightest first."""
+
+    NONE = 0
+    DISCARDED = 1
+    """`epaxos reset-state` has discarded it, without a known divergence."""
+    DISPUTED = 2
+    """A voter had another hash, and its snapshot is not among the survivors'."""
+    CONTESTED = 3
+    """Another survivor has another hash, and an equal claim. Only the operator can choose."""
+    OVERRULED = 4
+    """The operator has discarded it, and kept a snapshot with another hash."""
+    DIVERGED = 5
+    """A majority has another hash."""
+
+
+class Candidate(NamedTuple):
+    """One snapshot of one survivor."""
+
+    owner: Survivor
+    snapshots: Snapshots
+    snapshot_manifest: SnapshotManifest
+    doubt: Doubt = Doubt.NONE
+
+    @property
+    def comparison(self) -> Comparison:
+        """The stored result of comparing its hash."""
+        return self.snapshots.check_of(self.snapshot_manifest).comparison
+
+    @property
+    def precedes_other_results(self) -> bool:
+        """True if it was fetched after a reset, and the log after it still has the results of the discarded state."""
+        return self.snapshots.check_of(self.snapshot_manifest).precedes_other_results
+
+    @property
+    def is_discarded(self) -> bool:
+        """True if the state of its owner was reset."""
+        return self.snapshots.condition is Condition.RESET
+
+    def is_intact(self) -> bool:
+        """True if all parts exist, and are those that were written. Raises CorruptPart."""
+        parts = (
+            self.snapshots.part(self.snapshot_manifest.number, index) for index in range(self.snapshot_manifest.parts)
+        )
+        return None not in parts and self.snapshots.is_intact(self.snapshot_manifest)
+
+
+def ranked(survivors: Sequence[Survivor], last: Configuration) -> list[Candidate]:
+    """Return all snapshots, by rising doubt and then the newest first. `last` is the last configuration.
+
+    The survivors' hashes are compared with each other, and with the verdicts that their peers gave earlier. Damage
+    lasts, so a snapshot is no better than the one before it on the same disk, unless a majority has its hash.
+    """
+    held = []
+    for survivor in survivors:
+        with blaming(survivor.name):
+            snapshots = Snapshots(survivor.log, 1)
+        held.append([Candidate(survivor, snapshots, snapshot_manifest) for snapshot_manifest in snapshots.manifests])
+    everything = [each for own in held for each in own]
+    found = [each for own in held for each in _judged(own, everything, last)]
+    return sorted(found, key=lambda each: (each.doubt, -each.snapshot_manifest.number))
+
+
+def _judged(own: Sequence[Candidate], everything: Sequence[Candidate], last: Configuration) -> Iterator[Candidate]:
+    """Yield the snapshots of one survivor with their doubts, the oldest first."""
+    doubt = Doubt.NONE
+    for each in own:
+        place = each.snapshot_manifest.number, each.snapshot_manifest.version
+        compared = [
+            other for other in everything if (other.snapshot_manifest.number, other.snapshot_manifest.version) == place
+        ]
+        agreed = _agreed(compared, last)
+        if agreed == {each.snapshot_manifest.digest}:
+            doubt = Doubt.NONE
+        elif len(agreed) == 1 or each.comparison is Comparison.DIVERGED:
+            doubt = Doubt.DIVERGED
+        else:
+            doubt = max(doubt, _without_majority(each, compared))
+        yield each._replace(doubt=doubt)
+
+
+def _agreed(compared: Sequence[Candidate], last: Configuration) -> set[int]:
+    """Return the hashes that a majority has reported earlier, or holds among the survivors."""
+    votes = Counter(each.snapshot_manifest.digest for each in compared if _votes(each, last))
+    stored = {each.snapshot_manifest.digest for each in compared if each.comparison is Comparison.AGREED}
+    return stored or {digest for digest, count in votes.items() if count >= quorums(last.n).majority}
+
+
+def _votes(candidate: Candidate, last: Configuration) -> bool:
+    """True if the hash is a voter's, and not withdrawn."""
+    return candidate.snapshots.condition is Condition.HEALTHY and any(map(candidate.owner.is_member, last.voters))
+
+
+def _without_majority(own: Candidate, compared: Sequence[Candidate]) -> Doubt:
+    """Return the doubt about a snapshot at a checkpoint where no hash is agreed. A reset concedes a dispute."""
+    rivals = [each for each in compared if each.snapshot_manifest.digest != own.snapshot_manifest.digest]
+    claims = [each for each in rivals if each.comparison is not Comparison.DIVERGED]
+    if own.is_discarded and not all(each.is_discarded for each in claims):
+        return Doubt.OVERRULED
+    if any(each.is_discarded == own.is_discarded for each in claims):
+        return Doubt.CONTESTED
+    if own.comparison is Comparison.DISPUTED and not rivals:
+        return Doubt.DISPUTED
+    return Doubt.DISCARDED if own.is_discarded else Doubt.NONE
+
+
+def recover(
+    directories: Iterable[str | Path],
+    backup: str | Path | Draft | Pipe,
+    *,
+    force: bool = False,
+    progress: Progress | None = None,
+) -> dict[str, Any]:
+    """Write a backup from the data directories of stopped replicas, as `epaxos recover` does. It blocks.
+
+    The directories are not changed, and their order does not matter. Return the report, with the fields of
+    `epaxos recover DIR --json`. A better backup of that name is replaced only with `force`. Raises ConfigError and
+    StorageError.
+    """
+    paths = [Path(directories)] if isinstance(directories, str | Path) else list(map(Path, directories))
+    progress = progress or quiet
+    draft = backup if isinstance(backup, Draft | Pipe) else open_output(Path(backup), force=force)
+    with closing(draft), recovered(paths, progress) as (contents, report):
+        for records, data in enumerate(contents.encoded()):
+            draft.write(data)
+            if records % 256 == 0:
+                progress(f"writing: {draft.size_bytes // 10**6} MB")
+        return draft.finish(progress) | report
+
+
+@contextmanager
+def recovered(paths: Sequence[Path], progress: Progress) -> Iterator[tuple[Backup, dict[str, Any]]]:
+    """Yield the backup that these directories give, and the rest of the report."""
+    with open_survivors(paths) as (identity, survivors):
+        recovery = Recovery(survivors, progress, hands_on_history=identity.machine != MACHINE_KEY_VALUE)
+        origin = {"cluster": identity.cluster, "machine": identity.machine, "secret": identity.secret}
+        version = max(identity.agreed, OLDEST_VERSION)
+        yield recovery.backup(created_us=time.time_ns() // 1_000, cluster_version=version, **origin), recovery.report()
+
+
+class Recovery:
+    """The combined state of the surviving data directories, from which a cluster is recovered."""
+
+    def __init__(
+        self, survivors: Sequence[Survivor], progress: Progress = quiet, *, hands_on_history: bool = False
+    ) -> None:
+        """Raises StorageError if they hold no usable state, or several between which only the operator can choose.
+
+        With `hands_on_history`, the backup of a machine has the entries before its snapshot. That of a machine
+        which retains everything always has them.
+        """
+        self._histories: Histories | None = None
+        self._survivors = survivors
+        self._is_plain_log = any(_is_marked(each, IS_PLAIN_LOG) for each in survivors)
+        self._is_archive = self._is_plain_log or any(_is_marked(each, RETAINS_ALL) for each in survivors)
+        self._rerun = Rerun(survivors, progress)
+        if not self._rerun.configuration.voters:
+            raise StorageError("these replicas never got any data from their cluster: restore a backup instead")
+        self._had_quorum = self._rerun.run()
+        self._last = self._rerun.configuration
+        self._candidates = ranked(survivors, self._last)
+        self._damaged: set[str] = set()
+        """The survivors with a snapshot that was passed over, because a part of it is damaged."""
+        self._chosen = self._choose(has_whole_log=not self._has_gap(0))
+        self._executed: dict[BatchNumber, tuple[Copy, int, InstanceId]] = {}
+        self._checksums: dict[BatchNumber, int | None] = {}
+        """The `LoggedBatch.checksum` of each batch that a trusted survivor has run, or None if two of them differ."""
+        self._commands: dict[BatchNumber, int] = {}
+        """The number of commands in each batch after the snapshot, also in those that a backup omits."""
+        self._applied: set[BatchNumber] = set()
+        self._salvaged: dict[BatchNumber, tuple[Standing, Batch]] = {}
+        self._missing = 0
+        self._has_open_stop = False
+        self._can_salvage = True
+        progress("merging the logs")
+        self._merge()
+        if self._chosen is None and self._candidates and self._mixed_methods():  # a doubtful snapshot is of more use
+            self._chosen = self._choose(has_whole_log=False)
+            self._merge()
+        if not self._had_quorum:
+            self._salvage()
+        if methods := self._mixed_methods():
+            raise StorageError(
+                f"these replicas have calls of two versions of {', '.join(f'`{name}`' for name in methods)} and no "
+                "snapshot between them, so no release could restore the result. Add the directory of another voter: "
+                "a majority has that snapshot. If none is left, restore a backup"
+            )
+        number = self._snapshot_manifest.number if self._snapshot_manifest else 0
+        if self._is_plain_log:
+            self._histories = Histories(survivors, number, progress)
+        elif (hands_on_history or self._is_archive) and number:
+            self._histories = Histories(sorted(survivors, key=self._doubt_of_results), number, progress)
+
+    def _doubt_of_results(self, survivor: Survivor) -> tuple[Doubt, int, bool]:
+        """Rank a survivor as a source of the history. Its results are only as good as the state that gave them."""
+        doubt = max((each.doubt for each in self._candidates if each.owner is survivor), default=Doubt.NONE)
+        return doubt, doubted_before(survivor.log), self._chosen is None or survivor is not self._chosen.owner
+
+    def _mixed_methods(self) -> list[str]:
+        if self._is_plain_log:
+            return []
+        return mixed_methods(self.backup(cluster="", machine="", secret="", created_us=0, cluster_version=0))
+
+    def _choose(self, *, has_whole_log: bool) -> Candidate | None:
+        """Return the snapshot to begin with, or None for the start of the log. Raises StorageError."""
+        usable = (
+            each
+            for each in self._candidates
+            if not self._has_gap(each.snapshot_manifest.number) and self._is_intact(each)
+        )
+        best = next(usable, None)
+        if (best is None or best.doubt) and has_whole_log:
+            return None
+        if best is not None and best.doubt is Doubt.CONTESTED:
+            raise StorageError(
+                f"the states of {' '.join(self._named(Doubt.CONTESTED))} differ, no majority decides between them, and "
+                "the log before them is compacted, or of another release. Add the directory of another voter, or "
+                "choose: run `epaxos reset-state --force` on each directory that you distrust, or `--undo` on one that "
+                "you trust"
+            )
+        if best is None or best.doubt > Doubt.CONTESTED:
+            raise StorageError(
+                f"no sound snapshot reaches the log of {self._logs(0)[-1].survivor.name}: its own has diverged, is "
+                "damaged, or was discarded and cannot be verified. Add the directory of another replica, leave this "
+                "one out, or restore a backup"
+            )
+        return best
+
+    def _is_intact(self, candidate: Candidate) -> bool:
+        with blaming(candidate.owner.name):
+            try:
+                return candidate.is_intact()
+            except CorruptPart:  # another survivor may have an intact snapshot
+                self._damaged.add(candidate.owner.name)
+                return False
+
+    def _logs(self, first: int) -> list[Copy]:
+        """Return the copies that have executed a checkpoint, in the order in which their logs after it begin."""
+        copies = (each for each in self._rerun.copies if each.engine.snapshots.checkpoint >= first)
+        return sorted(copies, key=lambda each: _log_start(each, first))
+
+    def _has_gap(self, first: int) -> bool:
+        """True if no survivor has some part of the log after that checkpoint."""
+        reached = first
+        for copy in self._logs(first):
+            if _log_start(copy, first)[0] > reached:
+                return True
+            reached = max(reached, copy.engine.snapshots.checkpoint)
+        return False
+
+    def _named(self, *doubts: Doubt) -> list[str]:
+        return sorted({each.owner.name for each in self._candidates if each.doubt in doubts})
+
+    @property
+    def _snapshot_manifest(self) -> SnapshotManifest | None:
+        return None if self._chosen is None else self._chosen.snapshot_manifest
+
+    def _merge(self) -> None:
+        self._executed, self._commands, self._applied = {}, {}, set()
+        self._checksums = {}
+        first = self._snapshot_manifest.number if self._snapshot_manifest else 0
+        for copy in self._logs(first):
+            (_, after), applied = _log_start(copy, first), copy.engine.applied
+            is_trusted = self._trusts_results(copy.survivor, first)
+            with blaming(copy.survivor.name):
+                for scc, id_, logged in executed_batches(applied, after, applied.last_scc):
+                    if logged is None:
+                        continue
+                    batch, checksum = logged.batch, logged.checksum if is_trusted else None
+                    if checksum is not None and self._checksums.setdefault(batch.name, checksum) != checksum:
+                        self._checksums[batch.name] = None
+                    self._commands[batch.name] = count_commands(batch.data, HEADER.size)
+                    if belongs(batch) or self._is_plain_log:
+                        self._executed.setdefault(batch.name, (copy, scc, id_))
+                        if scc <= copy.applied:
+                            self._applied.add(batch.name)
+
+    def _trusts_results(self, survivor: Survivor, first: int) -> bool:
+        """True if a restore must get the results that a survivor has logged after the checkpoint `first`."""
+        if doubted_before(survivor.log) > first or (self._chosen is not None and self._chosen.doubt):
+            return False
+        return not any(each.doubt or each.precedes_other_results for each in self._candidates if each.owner is survivor)
+
+    def _salvage(self) -> None:
+        present = [each for each in self._rerun.copies if each.engine.n and each.engine.epoch == self._last.epoch]
+        voters = [each for each in present if each.engine.lane is not None]
+        if not voters:
+            return
+        voters.sort(key=lambda each: -sum(each.engine.executor.executed().watermark))
+        (protocol, executor), *others = (each.engine.reload_protocol() for each in voters)
+        start, executed = _executed(voters), _executed(present)
+        if (salvaged := protocol.salvage([other for other, _ in others], start)) is None:
+            self._can_salvage = False
+            return
+        guesses = {each.id: each for each in salvaged}
+        executor.resume(start)
+        sccs = executor.decide([each[:3] for each in guesses.values()])
+        assert not executor.waiting(), f"salvaged batches wait for {executor.missing()}"
+        for scc in sccs:
+            ends = False
+            for _, batch, _, evidence in (guesses[id_] for id_ in scc if id_ not in executed):
+                self._missing += evidence is Evidence.MISSING
+                if not isinstance(batch, Batch) or batch.name in self._executed:
+                    continue
+                if stop_of(batch) is not None:
+                    self._has_open_stop = True
+                    ends |= evidence is Evidence.COMMITTED
+                elif belongs(batch):
+                    self._commands[batch.name] = count_commands(batch.data, HEADER.size)
+                    self._salvaged.setdefault(batch.name, (Standing[evidence.name], batch))
+            if ends:
+                return
+
+    @property
+    def _is_complete(self) -> bool:
+        """True if every commit reached a survivor and is in the backup, and no later epoch can exist."""
+        last = self._last
+        smallest = min(spec_of(last.protocol).quorums(last.n, last.options).commit, quorums(last.n).majority)
+        meets_every_quorum = len(self._rerun.voters) + smallest > last.n
+        return self._had_quorum or (meets_every_quorum and self._can_salvage and not self._has_open_stop)
+
+    @property
+    def _is_cut(self) -> bool:
+        return self._histories is not None and self._histories.is_cut
+
+    def backup(self, **origin: Any) -> Backup:
+        """Return the result. `origin` has the fields of the manifest that the records lack."""
+        is_disputed = self._chosen is not None and self._chosen.doubt is Doubt.DISPUTED
+        is_complete = self._is_complete and not is_disputed and not (self._is_archive and self._is_cut)
+        is_short = is_complete and self._is_archive and self._histories is not None and self._histories.is_short
+        origin |= {"complete": is_complete and not is_short, "short_history": is_short, "disputed_state": is_disputed}
+        origin["executed"] = (self._snapshot_manifest.commands if self._snapshot_manifest else 0) + sum(
+            self._commands.values()
+        )
+        origin["sources"] = [each.name for each in self._survivors]
+        if not self._is_plain_log:
+            histories = self._histories
+            snapshot_manifest = self._snapshot_manifest
+            if histories is not None and snapshot_manifest is not None and histories.first < snapshot_manifest.number:
+                origin["retained_from"] = histories.first
+            manifest = Manifest.of(self._last, snapshot_manifest, **origin)
+            return Backup(manifest, self._parts, self._batches, retained=histories.batches if histories else tuple)
+        assert self._histories is not None
+        origin["history"] = [self._histories.first, self._checkpoint]
+        manifest = Manifest.of(self._last, None, **origin)
+        return Backup(manifest, lambda: iter(()), self._history)
+
+    def report(self) -> dict[str, Any]:
+        """Return the fields that the report has beyond the summary of the backup."""
+        return {
+            "quorum": self._had_quorum,
+            "can_salvage": self._can_salvage,
+            "surviving_voters": [each.name for each in self._rerun.voters],
+            "outdated": [each.name for each in self._survivors if not each.is_current],
+            "diverged": self._named(Doubt.DIVERGED),
+            "disputed": self._named(Doubt.DISPUTED, Doubt.CONTESTED),
+            "discarded": sorted({each.owner.name for each in self._candidates if each.is_discarded}),
+            "snapshot_of": None if self._chosen is None else self._chosen.owner.name,
+            "damaged_snapshots": sorted(self._damaged),
+            "damaged_history": self._is_cut,
+            "archive": self._is_archive,
+            "doubted_results": [] if self._histories is None else self._histories.doubted,
+            "substituted": [
+                {"replica": each.name, "key": key.hex(), "from": source}
+                for each in self._survivors
+                for key, source in sorted(each.substituted.items())
+            ],
+            "missing_batches": self._missing,
+            "open_change": self._has_open_stop,
+        }
+
+    def _parts(self) -> Iterator[bytes]:
+        if self._chosen is None:
+            return
+        owner, snapshots, snapshot_manifest, _ = self._chosen
+        with blaming(owner.name):
+            for index in range(snapshot_manifest.parts):
+                if (part := snapshots.part(snapshot_manifest.number, index)) is None:
+                    raise StorageError(f"part {index} of its snapshot is missing")
+                yield part
+
+    @property
+    def _checkpoint(self) -> int:
+        return max(each.engine.snapshots.checkpoint for each in self._rerun.copies)
+
+    def _batches(self) -> Iterator[tuple[Standing, LoggedBatch]]:
+        for name, (copy, scc, id_) in self._executed.items():
+            batch, checkpoint = (
+                copy.engine.applied.payload(scc, id_),
+                copy.engine.applied.history.checkpoint_before(scc),
+            )
+            assert isinstance(batch, Batch)
+            standing = Standing.APPLIED if name in self._applied else Standing.DECIDED
+            yield standing, LoggedBatch(checkpoint, 0, batch, checksum=self._checksums.get(name))
+        yield from ((standing, LoggedBatch(self._checkpoint, 0, batch)) for standing, batch in self._salvaged.values())
+
+    def _history(self) -> Iterator[tuple[Standing, LoggedBatch]]:
+        """Yield the batches of a plain log. The snapshot's table of sessions decides which later ones are void."""
+        assert self._histories is not None
+        yield from ((Standing.APPLIED, logged) for logged in self._histories.batches())
+        applier = Applier(machine=EmptyMachine(), log=MemoryDisk(), recall=lambda scc, id_: None)
+        if self._chosen is not None:
+            applier.sessions.load(next(chunks_of(self._parts())))
+        for standing, each in self._batches():
+            marks = [SALVAGED] if standing >= Standing.COMMITTED else []
+            yield standing, each._replace(voids={*applier.voids_of(each.batch), *marks})
+
+
+def _is_marked(survivor: Survivor, key: bytes) -> bool:
+    """A damaged mark counts too, since the record exists only while the mark is set."""
+    return is_corrupt(survivor.log, key) or survivor.log.get(key) is not None
+
+
+def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
+    """Return the first checkpoint from this one on after which a copy has its whole log, and that checkpoint's SCC."""
+    places = [(0, 0), *((position.number, position.sccs) for position in copy.engine.snapshots.positions)]
+    gone = copy.engine.applied.compacted.sccs
+    first = next((number, scc) for number, scc in places if scc >= gone)
+    if checkpoint <= first[0]:
+        return first
+    with blaming(copy.survivor.name):
+        position = copy.engine.applied.history.position_from(checkpoint)
+    assert position is not None, "the copy has executed that checkpoint"
+    return position.number, position.sccs
+
+
+def _executed(copies: Sequence[Copy]) -> Frontier:
+    union = Position(copies[0].engine.n)
+    for each in copies:
+        union.resume(each.engine.executor.executed())
+    return union.executed()

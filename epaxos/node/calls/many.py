@@ -1,0 +1,301 @@
+"""`propose_many`: sends a long list of commands in parts, one part after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from typing import Final
+
+import trio
+
+from epaxos.command import Command
+from epaxos.engine.sessions.stamps import WINDOW, Applied, Stamp, stamped
+from epaxos.engine.sessions.table import Outcome
+from epaxos.errors import EpaxosError, Incomplete, Rejected, Unknown
+from epaxos.machines.opaque import outcomes_of
+from epaxos.node.calls.abandoned import AbandonedSessions
+from epaxos.node.calls.bare_session import BareSession
+from epaxos.node.calls.dispatcher import Dispatcher
+from epaxos.node.calls.proposals import Piece
+from epaxos.node.calls.retries import Attempts, Retries
+from epaxos.runtime.nursery import bare_nursery
+
+PARTS: Final = 4
+"""A part takes at most this share of the pending limits, so that other callers still find room."""
+SESSIONS_MAX: Final = 32
+"""The most sessions for parts with `retry_s`. While all are in use, further parts gather in groups that share one."""
+_OF_ONE_COMMAND: Final = ("too_large", "malformed")
+"""The reasons of Rejected that say nothing about the commands that follow."""
+_KEY_AND_PAYLOAD: Final = attrgetter("key", "payload")
+
+
+class ManyProposals:
+    """Proposes the lists of one replica handle."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        limits = dispatcher.driver.config.limits
+        self._part_commands = max(1, limits.pending_commands // PARTS)
+        self._part_bytes = limits.pending_bytes // PARTS
+        self._retried_commands = min(self._part_commands, WINDOW)
+        self._pool: list[_OrderedRetries] = []
+        """Grows with the number of concurrent calls that have `retry_s`."""
+        self._idle: list[_OrderedRetries] = []
+        self._abandoned = AbandonedSessions(dispatcher)
+        self._free = trio.Semaphore(SESSIONS_MAX)
+        self._groups = 0
+        """The number of groups that have calls."""
+        self._gathering = _Group()
+        """The newest group. Parts join it while it waits for a session."""
+        self._is_closed = False
+
+    async def propose(self, commands: list[Command], retry_s: float | None) -> list[bytes]:
+        """Return the results. Raises Incomplete.
+
+        Nothing is sent after a part that has failed, since a later command must not overtake one with the same key.
+        """
+        outcomes: list[Outcome] = []
+        most = self._part_commands if retry_s is None else self._retried_commands
+        for part in _parts(commands, most, self._part_bytes):
+            self._dispatcher.check_keys(part)
+            found = await (self._ask(part) if retry_s is None else self._retry(part, retry_s))
+            outcomes += found
+            if not _are_results(found) and (error := next(filter(_ends_list, found), None)):
+                reason = error.reason if isinstance(error, Rejected) else "deadline"
+                unsent = Rejected(reason, "not sent, since an earlier command has failed")
+                outcomes += [unsent] * (len(commands) - len(outcomes))
+                break
+        results = outcomes_of(outcomes)
+        if not _are_results(results):
+            raise Incomplete(results)
+        return results  # type: ignore[return-value]  # all are bytes
+
+    async def close(self) -> None:
+        """End the sessions. They close side by side, since each may wait in vain for a quorum."""
+        self._is_closed = True
+        if self._pool:
+            async with bare_nursery() as nursery:
+                for retries in self._pool:
+                    nursery.start_soon(retries.close)
+
+    async def _retry(self, part: list[Command], retry_s: float) -> list[Outcome]:
+        """Return the outcome of each command. Each takes effect at most once, and none before an earlier one."""
+        if self._is_closed:
+            return [Rejected("closed", "the replica is shutting down")] * len(part)
+        attempts = Attempts(self._dispatcher, retry_s, trio.current_time())
+        group, own = self._join(part)
+        error: Rejected | Unknown | None = None
+        try:
+            with trio.move_on_at(attempts.deadline_s):
+                await self._lead(group, own, attempts)
+        except Rejected as rejection:
+            error = rejection
+        finally:
+            outcomes = group.leave(own)
+            if not group.calls:
+                self._end(group)
+        error = error or attempts.timed_out()
+        return [error if each is None else each for each in outcomes]
+
+    def _join(self, part: list[Command]) -> tuple[_Group, range]:
+        """Return the group of a part, and the part's places in it."""
+        group = self._gathering
+        size_bytes = _size_of(part)
+        has_room = len(group.commands) + len(part) <= self._retried_commands
+        has_room &= group.size_bytes + size_bytes <= self._part_bytes
+        if self._groups <= SESSIONS_MAX or group.retries is not None or not (group.calls and has_room):
+            group = self._gathering = _Group()
+            self._groups += 1
+        return group, group.join(part, size_bytes)
+
+    def _end(self, group: _Group) -> None:
+        self._groups -= 1
+        if group is self._gathering:
+            self._gathering = _Group()
+        if group.retries is not None:
+            group.retries.end(group)
+            self._idle.append(group.retries)
+            self._free.release()
+
+    async def _lead(self, group: _Group, own: range, attempts: Attempts) -> None:
+        """Wait for the earlier calls of the group. Then send its commands, until those at `own` have their outcomes."""
+        attempts.is_queued = True
+        async with group.leading:
+            if group.retries is None:
+                await self._free.acquire()
+                if not self._idle:
+                    self._pool.append(_OrderedRetries(self._dispatcher, self._abandoned))
+                    self._idle.append(self._pool[-1])
+                group.retries = self._idle.pop()
+            attempts.is_queued = False
+            await attempts.make(partial(group.retries.attempt, group, own))
+
+    async def _ask(self, part: list[Command]) -> list[Outcome]:
+        try:
+            return await self._dispatcher.ask_many(self._dispatcher.pack_many(part))
+        except Rejected as error:
+            return [error] * len(part)
+
+
+def _are_results(outcomes: Sequence[bytes | EpaxosError]) -> bool:
+    return {bytes}.issuperset(map(type, outcomes))
+
+
+def _ends_list(outcome: Outcome | None) -> bool:
+    """True unless a command has executed, or has a fault of its own."""
+    if isinstance(outcome, Rejected):
+        return outcome.reason not in _OF_ONE_COMMAND
+    return not isinstance(outcome, bytes | Applied)
+
+
+def _size_of(commands: list[Command]) -> int:
+    return sum(map(len, chain.from_iterable(map(_KEY_AND_PAYLOAD, chain.from_iterable(commands)))))
+
+
+def _parts(commands: list[Command], most: int, most_bytes: int) -> Iterator[list[Command]]:
+    for at in range(0, len(commands), most):
+        part = commands[at : at + most]
+        if len(part) == 1 or _size_of(part) <= most_bytes:
+            yield part
+        else:
+            yield from _parts(part, (len(part) + 1) // 2, most_bytes)
+
+
+class _Group:
+    """The parts of several calls, which go through one session as one list.
+
+    The oldest call *leads*: it sends the commands of all. Once it returns, the next call goes on with the same numbers.
+    """
+
+    def __init__(self) -> None:
+        self.commands: list[Command] = []
+        self.outcomes: list[Outcome | None] = []
+        """An outcome is None while no copy of its command can take effect."""
+        self.places: dict[int, None] = {}
+        """The places of the commands that have the session's next numbers, as an ordered set."""
+        self.has_copies = False
+        """True if a copy of one of those commands may take effect. The numbers must then stay with their commands."""
+        self.size_bytes = 0
+        self.calls = 0
+        self.leading = trio.Lock()
+        self.retries: _OrderedRetries | None = None
+
+    def join(self, part: list[Command], size_bytes: int) -> range:
+        """Add the part of a call, and return its places."""
+        own = range(len(self.commands), len(self.commands) + len(part))
+        self.commands += part
+        self.outcomes += [None] * len(part)
+        self.places |= dict.fromkeys(own)
+        self.size_bytes += size_bytes
+        self.calls += 1
+        return own
+
+    def is_settled(self, own: range) -> bool:
+        """True if the commands at these places need no further attempt."""
+        return self.places.keys().isdisjoint(own)
+
+    def leave(self, own: range) -> list[Outcome | None]:
+        """End a call, and return its outcomes. Its unsent commands are withdrawn, unless others need their numbers."""
+        self.calls -= 1
+        for at in [at for at in own if self.outcomes[at] is None]:
+            if self.has_copies and self.calls:
+                self.outcomes[at] = _under_way()
+            else:
+                del self.places[at]
+        return self.outcomes[own.start : own.stop]
+
+    def set(self, places: Iterable[int], outcomes: Iterable[Outcome | None]) -> None:
+        """Set the outcomes of the commands that were sent. The first ones give up their places if they are final."""
+        is_final = True
+        self.has_copies = False
+        for at, outcome in zip(places, outcomes, strict=True):
+            self.outcomes[at] = outcome
+            if is_final := is_final and (type(outcome) is bytes or not _ends_list(outcome)):
+                del self.places[at]
+            else:
+                self.has_copies |= outcome is not None
+
+
+def _under_way() -> Unknown:
+    return Unknown("proposed, and no result came in time. Is a majority up? See `epaxos status`")
+
+
+class _OrderedRetries(Retries):
+    """Retries groups in a FIFO session. In any other, the retry of a command could follow a later one with its key."""
+
+    is_fifo = True
+
+    def __init__(self, dispatcher: Dispatcher, abandoned: AbandonedSessions) -> None:
+        super().__init__(dispatcher, abandoned)
+        self._sent = 0
+        """The highest number of the session that was given to a command."""
+        self._executed = 0
+        """The last number of the session that is known to have executed."""
+
+    async def attempt(self, group: _Group, own: range) -> None:
+        """Send the commands of a group, until those at `own` have final outcomes. Raises what holds them up."""
+        while not group.is_settled(own):
+            self._dispatcher.demand_quorum()
+            session = self._session or await self._next_session()
+            places = [*group.places]
+            pieces = self._dispatcher.pack_many(self._stamped(session, [group.commands[at] for at in places]))
+            if self._reject_unfit(group, places, pieces):
+                continue
+            self._sent = max(self._sent, self._executed + len(places))
+            before = [group.outcomes[at] for at in places]
+            under_way = _under_way()
+            group.set(places, [under_way if each is None else each for each in before])
+            try:
+                found = await self._dispatcher.ask_many(pieces)
+            except Rejected:  # nothing was submitted
+                group.set(places, before)
+                raise
+            pairs = zip(before, found, strict=True)
+            group.set(
+                places, [old if isinstance(old, bytes) or isinstance(new, Rejected) else new for old, new in pairs]
+            )
+            done = len(places) - len(group.places)
+            self._executed += done
+            if not group.is_settled(own):
+                self._pass(found[done], group)
+
+    async def _next_session(self) -> BareSession:
+        self._executed = self._sent = 0
+        return await self._open()
+
+    def _resume(self, session: BareSession, sent: int) -> None:
+        super()._resume(session, sent)
+        self._executed = self._sent = sent
+
+    def end(self, group: _Group) -> None:
+        """Abandon the session if a copy may still execute. Its number must not go to a command of the next group."""
+        if group.has_copies and self._session is not None:
+            self._abandoned.add(self._session, self._sent)
+            self._session = None
+
+    def _stamped(self, session: BareSession, commands: list[Command]) -> list[Command]:
+        numbered = enumerate(commands, self._executed + 1)
+        return [stamped(each, Stamp(session.id, number, self._executed, True)) for number, each in numbered]
+
+    def _reject_unfit(self, group: _Group, places: list[int], pieces: list[Piece]) -> bool:
+        """Take the commands that fit no batch out of a group, and return whether it had any.
+
+        That happens before the group's first copy is sent, so the later commands can still get other numbers.
+        """
+        first = 0
+        for packed, count in pieces:
+            if isinstance(packed, Rejected):
+                self._dispatcher.failed(packed, count)
+                group.outcomes[places[first]] = packed
+                del group.places[places[first]]
+            first += count
+        return len(group.places) < len(places)
+
+    def _pass(self, error: Outcome, group: _Group) -> None:
+        """Get past the error of a group's first command, or raise it."""
+        assert not isinstance(error, bytes), "a command with a result holds up no other"
+        if group.has_copies or not (isinstance(error, Rejected) and error.reason == "session_closed"):
+            raise error
+        self._session = None  # the session has expired while the program was idle

@@ -1,0 +1,80 @@
+"""Packs the commands that a task of the replica's own process proposes, and lets the task wait for their outcomes.
+
+`Replica` uses this module for commands that do not go through a coalesced submission (`coalescer.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+import trio
+
+from epaxos.command import Command
+from epaxos.engine.sessions.table import Outcome
+from epaxos.errors import Rejected, Unknown
+from epaxos.node.config.limits import LimitsConfig
+from epaxos.packing import pack_commands
+
+Piece = tuple[bytes | Rejected, int]
+"""Packed commands that fit a batch, or the error of one command that does not, with the number of commands."""
+
+
+class Proposal:
+    """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
+
+    __slots__ = ("_failed", "left", "outcomes", "task")
+
+    def __init__(self, count: int, failed: Callable[[Rejected | Unknown, int], None] = lambda *_: None) -> None:
+        """`failed` is called with each error, and with the number of commands that get this error."""
+        self._failed = failed
+        self.outcomes: list[Outcome] = [b""] * count
+        """The reply or the error of each command, in the order of submission."""
+        self.left = count
+        """The number of commands without an outcome."""
+        self.task: trio.lowlevel.Task | None = None
+        """The task that is suspended in `wait`, if any."""
+
+    def reply(self, first: int, count: int, data: Outcome) -> None:
+        """See `submission.Waiter`."""
+        self.outcomes[first] = data
+        self.left -= 1
+        if not self.left and self.task is not None:
+            trio.lowlevel.reschedule(self.task)
+
+    def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
+        """See `submission.Waiter`."""
+        self._failed(error, count)
+        for number in range(first, first + count):
+            self.reply(number, 1, error)
+
+    async def wait(self) -> None:
+        """Wait until every command has its outcome. An Event would cost several times as much."""
+        if self.left:
+            self.task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        else:
+            await trio.lowlevel.checkpoint()
+
+    def _abort(self, raise_cancel: object) -> trio.lowlevel.Abort:
+        self.task = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+def pack_proposals(secret: bytes, commands: Sequence[Command], limits: LimitsConfig) -> Iterator[Piece]:
+    """Pack commands into pieces."""
+    for at in range(0, len(commands), limits.batch_commands):
+        some = commands[at : at + limits.batch_commands]
+        packed: bytes | Rejected
+        try:
+            packed = pack_commands(secret, some)
+        except Rejected as error:
+            packed = error
+        if isinstance(packed, bytes) and len(packed) > limits.batch_bytes:
+            packed = Rejected(
+                "too_large", f"{len(packed)} bytes; a batch holds limits.batch_bytes = {limits.batch_bytes}"
+            )
+        if len(some) == 1 or isinstance(packed, bytes):
+            yield packed, len(some)
+        else:
+            yield from pack_proposals(secret, some[: len(some) // 2], limits)
+            yield from pack_proposals(secret, some[len(some) // 2 :], limits)

@@ -1,0 +1,214 @@
+"""What a replica knows of itself and the other voters while they run different code.
+
+`other_code.py` decides by these facts how long to wait for a snapshot. `stages.py` and `switch.py` use them too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import trio
+
+from epaxos.machines.interface import DescribedMachine
+from epaxos.machines.release import Release, differences
+from epaxos.node.driver import Driver
+from epaxos.node.peers.report import Report
+from epaxos.node.stop import is_closing
+
+RECONNECT_S: Final = 3.0
+"""The time that a voter gets to link again, besides that of its load."""
+FETCH_S: Final = 10.0
+"""The wait for a snapshot from after a call of another release, while a majority runs and can take none."""
+
+
+class Voter(NamedTuple):
+    """What a replica knows of another voter."""
+
+    name: str
+    away_s: float | None
+    """The time since its last connection ended, or None while it has one. It is infinite if it never had any.
+
+    One direction is enough: the report that ends a voter's stop may come before the other one is up.
+    """
+    is_linked: bool
+    report: Report
+
+    @property
+    def release(self) -> Release | None:
+        """Its release, if it has reported one."""
+        return Release.unpack(self.report.release)
+
+    @property
+    def is_loading(self) -> bool:
+        """A voter has no links while it loads a snapshot, so it gets twice the time that its loads have taken.
+
+        Suppose that CA loads for 20 s, and VA opens the old release again after 3 s. CA then finds old calls after the
+        snapshot, and fetches the next one, for ever. Since CA has reported those 20 s, VA waits long enough.
+        """
+        if self.away_s is None or self.report.is_stopping:
+            return False
+        return self.away_s < RECONNECT_S + 2 * self.report.load_ms / 1e3
+
+
+class Facts(NamedTuple):
+    """What a replica knows at one moment."""
+
+    name: str
+    now_s: float
+    incarnation: int
+    cluster_version: int
+    others: tuple[Voter, ...]
+    is_voter: bool
+    asked: int
+    """The highest checkpoint whose snapshot a connected peer awaits, or 0."""
+    is_closing: bool
+    """True if the voters that stay are too few to save another call.
+
+    Say that VA and IR of three voters stop together. Each would count on the other to go on, and no majority would save
+    the last call of CA. So new calls are held back, and both first wait for those that are under way anywhere.
+    """
+    has_quorum: bool
+    is_mixed: bool
+    """True if a voter has reported another release."""
+    has_state: bool
+    is_saved: bool
+    """True if no call has written since the last checkpoint."""
+    declines_snapshot: bool
+    is_left_behind: bool
+    """True without a state, if a peer is in a later epoch. This replica cannot enter it, nor vote for a checkpoint."""
+    is_fetching: bool
+    checkpoint: int
+    """The last checkpoint that has run here. The next two are the newest snapshots here, and at a majority."""
+    newest: int
+    held: int
+    is_writing: bool
+    has_failed: bool
+    """True if the last snapshot has failed, and no other is being written."""
+    durable: int
+    """A number that grows whenever the disk has synced."""
+
+    @property
+    def is_on_disk(self) -> bool:
+        """True if this replica's newest snapshot has all calls so far.
+
+        That no call has written since the last checkpoint is not enough. If its snapshot is unfinished or has failed,
+        the next release starts from the one before, and finds the old calls between the two.
+        """
+        return self.is_saved and not self.is_writing and not self.has_failed
+
+
+def may_get_snapshot(facts: Facts) -> bool:
+    """At a replica that cannot run a call: True if a snapshot from after it may come. It refuses `FETCH_S` later.
+
+    Say that all three replicas were killed, and start with the new release. None can run the old calls, so none can
+    take a snapshot after them, and they would wait for each other for ever. A replica without a quorum cannot know
+    that: those that are away may have the snapshot.
+    """
+    may_be_saved = can_fetch(facts, sum(each.is_loading for each in facts.others))
+    return may_be_saved or facts.is_fetching or not facts.has_quorum or not facts.is_voter
+
+
+def _holders(facts: Facts) -> int:
+    return sum(each.is_linked and not each.report.lacks_state for each in facts.others)
+
+
+def can_save(facts: Facts) -> bool:
+    """At a voter with a state: True if it and the running voters that have one are a majority."""
+    return 2 * (_holders(facts) + 1) > len(facts.others) + 1
+
+
+def can_fetch(facts: Facts, loading: int = 0) -> bool:
+    """At a voter without a state: True if enough running voters have one, so that it may copy their next snapshot."""
+    holders = _holders(facts) + loading
+    if facts.is_left_behind:  # its copy does not count in their epoch
+        return 2 * holders > len(facts.others) + 1
+    return are_enough(holders, len(facts.others) + 1)
+
+
+def are_enough(holders: int, voters: int) -> bool:
+    """True if a snapshot at so many voters may be copied to the others. See `Agreement.confirmed_with`."""
+    return holders > 0 and 2 * (holders + 1) >= voters
+
+
+def other_voters(driver: Driver) -> tuple[Voter, ...]:
+    """Return what this replica knows of the other voters. Learners are left out, so that they hold up no switch."""
+    now_s = trio.current_time()
+    return tuple(
+        Voter(
+            peer.name,
+            None if peer.up or peer.inbound is not None else now_s - peer.lost_s,
+            peer.is_linked,
+            peer.report,
+        )
+        for peer in driver.membership.roster.others()
+    )
+
+
+def is_mixed(driver: Driver) -> bool:
+    """True if a voter has reported another release. It may be down by now."""
+    roster = driver.membership.roster
+    own = roster.me.report.release
+    return any(peer.report.release != own and differences(own, peer.report.release) for peer in roster.others())
+
+
+def lacks_holders(driver: Driver) -> bool:
+    """True in a deploy if too few voters would keep their state at another call of this replica's release.
+
+    Say that of five voters one is dead, two only vote, and one restarts with their release. A copy of the last one's
+    snapshot would make two, so no voter could fetch it. A call must not come after the last snapshot of the third.
+    """
+    if not is_mixed(driver):
+        return False
+    roster = driver.membership.roster
+    others = roster.others()
+    reports = [roster.me.report, *(each.report for each in others if each.is_linked and each.has_reported)]
+    staying = (each for each in reports if not (each.lacks_state or each.is_stopping))
+    holders = sum(not differences(roster.me.report.release, each.release) for each in staying)
+    return not are_enough(holders, len(others) + 1)
+
+
+def other_releases(driver: Driver) -> Iterator[str]:
+    """Yield a text for `code_defects` about each linked voter that has another release."""
+    roster = driver.membership.roster
+    for peer in roster.others():
+        if peer.is_linked and (parts := differences(roster.me.report.release, peer.report.release)):
+            yield f"{peer.name} runs another release, which differs in {parts}: finish the deploy, or roll it back"
+
+
+def _asked(driver: Driver) -> int:
+    """A learner of an object gets only the regular snapshots: out of force, it would need a new one after each call."""
+    roster = driver.membership.roster
+    helps_learners = driver.hosted is not None and driver.hosted.release is not None
+    peers = roster.peers.values() if helps_learners else roster.others()
+    return max((each.report.awaited_checkpoint for each in peers if each.up or each.inbound is not None), default=0)
+
+
+def facts_of(driver: Driver) -> Facts:
+    """Return what a replica knows now. Nothing in it refers to the incarnation."""
+    engine = driver.engine
+    snapshots = engine.snapshots
+    machine = driver.machine if isinstance(driver.machine, DescribedMachine) else None
+    return Facts(
+        name=driver.name,
+        now_s=trio.current_time(),
+        incarnation=driver.incarnation,
+        cluster_version=driver.cluster_version,
+        others=other_voters(driver),
+        is_voter=driver.membership.is_voter,
+        asked=_asked(driver),
+        is_closing=driver.membership.is_voter and (is_closing(driver) or lacks_holders(driver)),
+        has_quorum=driver.readiness.has_quorum,
+        is_mixed=is_mixed(driver),
+        has_state=snapshots.has_state,
+        is_saved=not any(each is not None and each.has_unsaved_calls for each in (machine, driver.hosted)),
+        declines_snapshot=machine is not None and machine.declines_snapshot,
+        is_left_behind=not snapshots.has_state and bool(engine.peers.later(engine.epoch)),
+        is_fetching=bool(snapshots.fetch_progress),
+        checkpoint=snapshots.checkpoint,
+        newest=0 if (manifest := snapshots.newest) is None else manifest.number,
+        held=snapshots.held,
+        is_writing=snapshots.is_writing,
+        has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),
+        durable=driver.store.durable,
+    )

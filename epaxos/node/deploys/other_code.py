@@ -1,0 +1,87 @@
+"""What a replica does after it has met a command that its code cannot run. `Node` restarts it without a state.
+
+It then fetches a peer's snapshot from after that command, or only votes until it gets the code of its peers. A voter
+that has met a call of the release in force only votes until `switch.py` finds a snapshot for it.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from epaxos.errors import MachineError
+from epaxos.machines.interface import OtherCode, Undecodable
+from epaxos.node.deploys.facts import FETCH_S, can_fetch, facts_of, may_get_snapshot
+from epaxos.node.driver import Driver
+from epaxos.protocols.interface import NEVER
+
+
+class _AwaitsDeploy(OtherCode):
+    """A running voter cannot decode a call. It goes on voting, so that the sites with the new code keep a quorum.
+
+    It fetches no snapshot. That would have the same value, would replace its own, and could not be loaded.
+    """
+
+    awaited = "a restart with the code of its peers, and only votes"
+    checkpoint = NEVER
+
+
+async def await_remedy(driver: Driver, cause: OtherCode) -> None:
+    """Wait for what `cause` awaits, which ends the incarnation. Raises MachineError once that cannot come."""
+    if isinstance(cause, _AwaitsDeploy):
+        await _await_deploy(driver, cause)
+    elif driver.readiness.other_release is not None:
+        await _await_switch(driver, cause)
+    else:
+        await _await_snapshot(driver, cause)
+
+
+async def _await_switch(driver: Driver, cause: OtherCode) -> None:
+    """Vote while a peer runs calls, or a snapshot may come. A voter that is down may be the last with a state."""
+    hopeless_s = 0
+    while hopeless_s < FETCH_S:
+        await trio.sleep(1)
+        facts = facts_of(driver)
+        away = (each for each in facts.others if not each.is_linked)
+        may_return = any(each.is_loading or not each.report.lacks_state for each in away)
+        is_needed = any(each.is_linked and each.report.runs_calls for each in facts.others)
+        hopeless_s = 0 if is_needed or may_return or facts.is_fetching or can_fetch(facts) else hopeless_s + 1
+    raise refusal(cause)
+
+
+async def _await_snapshot(driver: Driver, cause: OtherCode) -> None:
+    """Ask the peers for a snapshot, and wait for the fetch that ends the incarnation. Raises MachineError."""
+    driver.announce(awaited_checkpoint=cause.checkpoint)
+    hopeless_s = 0
+    while hopeless_s < FETCH_S:
+        await trio.sleep(1)
+        hopeless_s = 0 if may_get_snapshot(facts_of(driver)) else hopeless_s + 1
+    raise refusal(cause)
+
+
+def vote_despite(error: MachineError, driver: Driver) -> OtherCode:
+    """Return what the next incarnation waits for, or raise the error."""
+    is_needed = driver.membership.is_voter and driver.membership.roster.others()
+    if not (is_needed and isinstance(error.__cause__, Undecodable)):
+        raise error
+    return _AwaitsDeploy(str(error))
+
+
+async def _await_deploy(driver: Driver, cause: OtherCode) -> None:
+    """Vote for as long as a peer has a state to serve from. Raises MachineError."""
+    hopeless_s = 0
+    while hopeless_s < FETCH_S:
+        await trio.sleep(1)
+        others = facts_of(driver).others
+        is_needed = any(each.is_loading or (each.is_linked and not each.report.lacks_state) for each in others)
+        hopeless_s = 0 if is_needed else hopeless_s + 1
+    raise MachineError(str(cause))
+
+
+def refusal(cause: OtherCode, *, is_alone: bool = False) -> MachineError:
+    """Return the error of a replica for which no peer can take a snapshot."""
+    lack = "No snapshot is" if is_alone else "Too few peers have a snapshot"
+    where = ", and stop it" if is_alone else " at a majority of the voters, and stop them"
+    return MachineError(
+        f"{cause.finding}. {lack} from after that call. Nothing is lost: start the release that made the call{where} "
+        f"cleanly before you deploy this one{cause.last_resort}"
+    )

@@ -1,0 +1,254 @@
+"""Carries the calls of a voter whose release is not in force to the nearest voter that runs calls, over their link.
+
+That voter checks them as those of a worker. A call keeps its session and its number wherever it is tried, so it takes
+effect once. A frame is the CBOR array `[number, kind, …]`, and its reply repeats the number.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Protocol as Interface, cast
+
+import cbor2
+import trio
+
+from epaxos.engine.sessions.stamps import Applied, SessionId, pack_open
+from epaxos.engine.snapshot.store import NoState
+from epaxos.errors import ProtocolError, Refused, Rejected, Unknown
+from epaxos.machines.in_force import RELEASES_SINCE, ReleasedMachine
+from epaxos.node.calls.bare_session import BareSession
+from epaxos.node.calls.dispatcher import Dispatcher
+from epaxos.node.calls.retries import CLOSE_S, NoEffect, Retries, Stalled
+from epaxos.node.calls.session import close_session
+from epaxos.node.config.limits import FRAME_BYTES_MAX
+from epaxos.node.peers.roster import Peer
+from epaxos.runtime import cbor
+
+REQUESTS_MAX: Final = 1024
+"""A voter sends on this many requests at once, and serves this many of its peers. Further ones are `busy`."""
+BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
+"""The bound on the bytes of those requests together, and on one reply."""
+LOOK_S: Final = 0.1
+"""A request notices this soon that its link has ended."""
+STALLED_S: Final = 2.0
+"""A call for which no voter is in force tries again after this time at the latest."""
+GRACE_S: Final = 1.0
+"""A request is given up this much later than the peer's engine would, which alone knows whether it was proposed."""
+_ERRORS: Final[dict[str, type[Exception]]] = {
+    "rejected": Rejected,
+    "applied": Applied,
+    "unknown": Unknown,
+    "no effect": NoEffect,
+    "refused": Refused,
+}
+
+Calls = Sequence[Sequence[bytes]]
+"""The calls of one command, each with the signature that its caller has for it."""
+
+
+class Target(Interface):
+    """Makes one attempt at the calls of a peer, at this replica."""
+
+    async def read_here(self, calls: Calls, *, stale: bool) -> bytes:
+        """Run calls that only read."""
+
+    async def write_here(self, calls: Calls, session: BareSession, number: int, *, has_keys: bool) -> bytes:
+        """Propose calls as one command. Without `has_keys` it conflicts with every other."""
+
+
+class Relay:
+    """Both ends of the relay at one replica, through all of its incarnations."""
+
+    def __init__(self, dispatcher: Dispatcher, on_stall: Callable[[], None]) -> None:
+        """`on_stall` is called if no voter runs calls."""
+        self._dispatcher = dispatcher
+        self._on_stall = on_stall
+        self.target: Target | None = None
+        self._numbers = itertools.count(dispatcher.first_incarnation << 32)  # a reply may be for an earlier process
+        self._waiting: dict[int, trio.MemorySendChannel[list[Any]]] = {}
+        self._waiting_bytes = 0
+        self._serving = 0
+        self._has_written = False
+        self._stalled = trio.lowlevel.ParkingLot()
+
+    @property
+    def only_votes(self) -> bool:
+        """True if this voter has no state, since it has met a call of another release. It sends on all commands."""
+        return (driver := self._dispatcher.attached) is not None and driver.readiness.other_release is not None
+
+    @property
+    def sends_on(self) -> bool:
+        """True if this voter sends on the calls that need the release in force."""
+        if (driver := self._dispatcher.attached) is None:
+            return False
+        if cast(ReleasedMachine, driver.machine).in_force.is_own:
+            return self.only_votes
+        is_ruled = driver.cluster_version >= RELEASES_SINCE and driver.membership.is_voter
+        return self.only_votes or (is_ruled and driver.engine.snapshots.has_state)
+
+    def sends_read_on(self, *, stale: bool) -> bool:
+        """True if a read goes to a peer. A stale one must see the writes that this replica has sent on."""
+        return self.sends_on if self._has_written or not stale else self.only_votes
+
+    def demand_in_force(self) -> None:
+        """Raise Rejected if this voter sends its calls on."""
+        if self.sends_on:
+            raise Rejected("busy", f"the release of {self._dispatcher.driver.name} is not in force")
+
+    async def read(self, calls: Calls, *, stale: bool) -> bytes:
+        """Make one attempt at `Target.read_here` at a peer."""
+        return await self._ask("read", calls, stale and not self._has_written)
+
+    async def write(self, calls: Calls, session: BareSession, number: int, *, has_keys: bool = True) -> bytes:
+        """Make one attempt at `Target.write_here` at a peer."""
+        self._has_written = True
+        floor = min(session.numbers.low_watermark, number - 1)
+        return await self._ask("write", calls, [*session.id], number, floor, has_keys)
+
+    @property
+    def secret(self) -> bytes:
+        """As `Opener.secret`."""
+        return self._dispatcher.secret
+
+    def new_session(self) -> SessionId:
+        """As `Opener.new_session`."""
+        return self._dispatcher.new_session()
+
+    async def ask_packed(self, packed: bytes) -> bytes:
+        """Open or end a session: here, or at a peer if this voter only votes."""
+        return await (self._ask("session", packed) if self.only_votes else self._dispatcher.ask_packed(packed))
+
+    async def _ask(self, *request: Any) -> bytes:
+        """Return the peer's reply, or raise its error. Raises Unknown if the link ends."""
+        peer = self._nearest()
+        number = next(self._numbers)
+        data = cbor.dumps([number, *request])
+        if len(data) > BYTES_MAX:
+            raise Rejected("too_large", f"the call has {len(data)} bytes, which is above limits.batch_bytes")
+        if len(self._waiting) >= REQUESTS_MAX or self._waiting_bytes + len(data) > BYTES_MAX:
+            raise Rejected("busy", f"too many calls are on their way to {peer.name}, which runs the release in force")
+        self._waiting[number], replies = trio.open_memory_channel(1)
+        self._waiting_bytes += len(data)
+        links = peer.inbound, peer.outbound
+        peer.send_relayed(data)
+        try:
+            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):
+                while peer.is_linked and (peer.inbound, peer.outbound) == links and self._dispatcher.attached:
+                    with trio.move_on_after(LOOK_S):
+                        kind, *found = await replies.receive()
+                        if kind in _ERRORS:
+                            raise _ERRORS[kind](*found)
+                        return bytes(found[0])
+        finally:
+            del self._waiting[number]
+            self._waiting_bytes -= len(data)
+        raise Unknown(f"{peer.name}, which runs the release in force, has not answered")
+
+    def _able(self) -> list[Peer]:
+        linked = (each for each in self._dispatcher.driver.membership.roster.others() if each.is_linked)
+        return [each for each in linked if each.report.runs_calls and not each.report.is_stopping]
+
+    def _nearest(self) -> Peer:
+        if able := self._able():
+            return min(able, key=lambda each: (each.report.is_disk_full, each.rtt_us or 0))
+        if not self._stalled:
+            self._on_stall()
+        driver = self._dispatcher.driver
+        if not driver.readiness.has_quorum:
+            raise self.stalled("no_quorum", driver.engine.no_quorum().detail)
+        why = driver.readiness.why_not() or "see `epaxos status`"
+        raise self.stalled("busy", f"{driver.name} runs no calls: {why}")
+
+    def stalled(self, reason: str, detail: str) -> Stalled:
+        """Return the rejection of a call that is to wait for `look`."""
+        error = Stalled(reason, detail)
+        error.ended = self._await_look
+        return error
+
+    async def _await_look(self) -> None:
+        with trio.move_on_after(STALLED_S):
+            await self._stalled.park()
+
+    def look(self) -> None:
+        """Let the stalled calls try again, if this voter or a peer runs calls."""
+        if self._stalled and (not self.sends_on or self._able()):
+            self._stalled.unpark_all()
+
+    def received(self, nursery: trio.Nursery, peer: Peer, data: bytes) -> None:
+        """Take a request or a reply. Raises ProtocolError."""
+        try:
+            number, kind, *rest = cbor2.loads(data)
+        except cbor2.CBORDecodeError, TypeError, ValueError:
+            raise ProtocolError("a frame of the relay is not an array of a number and a kind") from None
+        if kind == "reply" or kind in _ERRORS:
+            if number in self._waiting:
+                with suppress(trio.WouldBlock):
+                    self._waiting[number].send_nowait([kind, *rest])
+        elif self._serving >= REQUESTS_MAX:
+            peer.send_relayed(cbor.dumps([number, "rejected", "busy", "too many calls are sent on at once"]))
+        else:
+            self._serving += 1
+            nursery.start_soon(self._serve, peer, number, [kind, *rest])
+
+    async def _serve(self, peer: Peer, number: int, request: list[Any]) -> None:
+        reply: list[Any] = ["unknown", "no result in time"]
+        try:
+            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):  # the peer has given up by then
+                reply = ["reply", await self._answer(peer, request)]
+        except Rejected as error:
+            is_local = error.reason == "closed" or isinstance(error, NoState)  # another voter may take the call
+            reply = ["rejected", "busy" if is_local else error.reason, error.detail]
+        except (Unknown, NoEffect, Refused) as error:
+            reply = [next(name for name, kind in _ERRORS.items() if isinstance(error, kind)), str(error)]
+        finally:
+            self._serving -= 1
+        if reply[0] == "reply" and len(reply[1]) > BYTES_MAX:
+            why = f"the result has {len(reply[1])} bytes, too many for a voter whose release is not in force"
+            reply = ["applied", why] if request[0] == "write" else ["rejected", "too_large", why]
+        peer.send_relayed(cbor.dumps([number, *reply]))
+
+    async def _answer(self, peer: Peer, request: list[Any]) -> bytes:
+        if self.target is None or peer not in self._dispatcher.driver.membership.roster.others():
+            raise Rejected("busy", f"{peer.name} is not a voter, or this replica is stopping")
+        match request:
+            case ["session", bytes(packed)]:
+                return await self._dispatcher.ask_packed(packed)
+            case ["read", list(calls), bool(stale)]:
+                return await self.target.read_here(calls, stale=stale)
+            case ["write", list(calls), list(id_), int(number), int(floor), bool(has_keys)]:
+                session = BareSession(self._dispatcher, SessionId(*id_), floor)
+                return await self.target.write_here(calls, session, number, has_keys=has_keys)
+        raise Rejected("too_new", f"this replica does not know the request {request[0]!r:.40}")
+
+
+class RelayedRetries(Retries):
+    """Opens and ends its session at a peer while this voter only votes."""
+
+    def __init__(self, dispatcher: Dispatcher, relay: Relay) -> None:
+        super().__init__(dispatcher)
+        self._relay = relay
+
+    async def _open(self) -> BareSession:
+        async with self._turn:
+            if self._session is None and self._relay.only_votes and not self._is_closed:
+                session = BareSession(self._dispatcher, self._relay.new_session().as_private())
+                try:
+                    await self._relay.ask_packed(pack_open(self._relay.secret, session.id, fifo=self.is_fifo))
+                except Unknown, trio.Cancelled:  # the peer may have opened it
+                    self._abandoned.add(session, 0)
+                    raise
+                self._session = session
+            if self._session is not None and not self._is_closed:
+                return self._session
+        return await super()._open()
+
+    async def close(self) -> None:
+        if self._session is not None and self._relay.only_votes:
+            session = self._session
+            self._session = None
+            self._is_closed = True
+            with trio.move_on_after(CLOSE_S):
+                await close_session(self._relay, session.id)
+        await super().close()

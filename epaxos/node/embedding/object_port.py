@@ -1,0 +1,233 @@
+"""The commands of `connect` on the client port. Sessions and probes are those of the native client.
+
+A call arrives as data. The replica decodes it, and proposes it as its own: with its keys, its time and its release. So
+a client reaches only marked methods, and can put nothing into the log that the class of the replicas does not accept.
+The statements of a `SqliteMachine` come the same way. A program must ask for all this with `clients=True`, since the
+client port of a released program could not change its state.
+
+A worker's concurrent calls of an object, and its appends, come as one request (`client/shared_calls.py`).
+"""
+
+from __future__ import annotations
+
+import abc
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress
+from typing import Final, Protocol as Interface
+
+import cbor2
+import trio
+
+from epaxos.engine.sessions.stamps import WIDE_CALLS, WIDE_SINCE, WIDE_WINDOW, SessionId, check_number, check_window
+from epaxos.errors import LogTruncated, Refused, Rejected, StorageError, Unknown
+from epaxos.machines.interface import DescribedMachine
+from epaxos.net.endpoint import DRAIN_S, DRAIN_STEP_S
+from epaxos.node.calls.bare_session import BareSession
+from epaxos.node.calls.retries import NoEffect
+from epaxos.node.calls.session import Opener, begin_session, close_session
+from epaxos.node.calls.waiting import await_change
+from epaxos.node.config.security import UserConfig
+from epaxos.node.embedding.consumer_port import ConsumerConnection
+from epaxos.node.embedding.lag import IsGiven
+from epaxos.node.embedding.log_pages import TRUNCATED, encode_truncated
+from epaxos.node.ports import admin
+from epaxos.node.replica import Replica
+from epaxos.node.security.users import no_permission
+
+INVOKE: Final = b"INVOKE"
+"""`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`.
+
+The call of a write may have a fourth item: what its worker finds `readable` in the result.
+"""
+WAIT: Final = b"WAIT"
+"""`INVOKE WAIT mark`, which is `await_change`."""
+SQL: Final = b"sql"
+"""The signature of a call that is for a `SqliteMachine`."""
+SEVERAL: Final = b"several"
+"""The signature of a call that is a CBOR array of `[call, signature]`.
+
+At an object these calls become one command, which a worker sends in a wide session if it writes. At a plain log each is
+an entry, under the request's number and those that follow.
+"""
+NO_EFFECT: Final = "NOEFFECT"
+"""The code of the reply to a write whose number is used up, and has had no effect. A reason for that may follow."""
+_GRACE_S: Final = 1.0
+"""The port gives up this much later than the engine, which alone knows whether a command was proposed."""
+
+
+class Handler(Interface):
+    """Makes one attempt at the call of a client, and returns the reply."""
+
+    @property
+    def replica(self) -> Replica:
+        """The replica that takes the calls."""
+
+    @property
+    def opener(self) -> Opener:
+        """What opens the sessions of clients."""
+
+    async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
+        """Run a call that only reads."""
+
+    async def write(self, call: bytes, signature: bytes, session: BareSession, number: int) -> bytes:
+        """Propose a call in the client's session."""
+
+
+class ServedMachine(DescribedMachine):
+    """A machine of `open_replica` that has a handle of its own, and can take the calls of `connect`."""
+
+    port: ObjectPort | None = None
+    """Set by `open_replica` if the replica takes clients. `admin_port.py` finds it here."""
+
+    @property
+    @abc.abstractmethod
+    def has_used_libm(self) -> bool:
+        """True once a write has used `Trait.LIBM`."""
+
+    @classmethod
+    @abc.abstractmethod
+    def serving(cls, replica: Replica, port: ObjectPort | None) -> AbstractAsyncContextManager[object]:
+        """Take calls for the block of `open_replica`."""
+
+
+def is_served(cls: object) -> bool:
+    """True for `SqliteMachine` and its subclasses. It does not import `sqlite3`."""
+    return isinstance(cls, type) and issubclass(cls, ServedMachine)
+
+
+class ObjectPort:
+    """Answers the clients of one replica, through all of its incarnations."""
+
+    def __init__(self, is_given: IsGiven | None = None) -> None:
+        """Without `is_given`, workers cannot read the log."""
+        self._is_given = is_given
+        self._holding_snapshots: set[ConsumerConnection] = set()
+        self.handler: Handler | None = None
+        """None before the replica's block has begun, and from the beginning of its stop."""
+        self.owes_replies: Callable[[], bool] = lambda: False
+        """That of the present incarnation's `AdminPort`."""
+
+    async def drain(self) -> None:
+        """Refuse further calls, and wait until those under way have their replies.
+
+        A worker would ask another replica for a lost reply, but it may know none, and a session keeps no large result.
+        """
+        self.handler = None
+        with trio.move_on_after(DRAIN_S):
+            while self.owes_replies():  # noqa: ASYNC110  # an event would cost every call
+                await trio.sleep(DRAIN_STEP_S)
+
+    def takes(self, args: list[bytes]) -> bool:
+        """True for the commands of `answer`."""
+        return args[0] in (INVOKE, b"EXISTS", b"INFO") or args[:2] in ([b"EPAXOS", b"CALL"], [b"EPAXOS", b"SESSION"])
+
+    def why_forbidden(self, args: list[bytes], user: UserConfig) -> str:
+        """Return why the user's prefixes do not allow a command, or an empty text."""
+        return "a user with prefixes cannot call an object, whose keys limit no method" if user.prefixes else ""
+
+    async def answer(self, args: list[bytes], user: UserConfig) -> bytes:
+        """Return the reply to a command that it `takes`."""
+
+        async def in_time(handler: Handler) -> bytes:
+            with trio.move_on_after(handler.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
+                return await _answer(handler, args, user)
+            raise Unknown("no result in time")
+
+        return await self._reply(in_time, args, user, writes=args[0] == b"EPAXOS")
+
+    @contextmanager
+    def consuming(self) -> Iterator[Callable[[list[bytes], UserConfig], Awaitable[bytes]]]:
+        """Yield the function that answers the `LOG` commands of one connection."""
+
+        async def answer(args: list[bytes], user: UserConfig) -> bytes:
+            async def read(handler: Handler) -> bytes:
+                if self._is_given is None:
+                    raise ValueError("this replica gives its log to no worker: it runs SQLite")
+                return _bulk(await connection.answer(handler.replica, self._is_given, args))
+
+            return await self._reply(read, args, user, writes=args[1:] == [b"SNAPSHOT", b"1"])
+
+        with closing(ConsumerConnection(self._holding_snapshots)) as connection:
+            yield answer
+
+    async def _reply(
+        self, make: Callable[[Handler], Awaitable[bytes]], args: list[bytes], user: UserConfig, *, writes: bool
+    ) -> bytes:
+        """Return what `make` returns if the user may send the command, and turn errors into replies."""
+        try:
+            if why := self.why_forbidden(args, user):
+                return _error("NOPERM", why)
+            if writes and user.role == "read":
+                return no_permission(user, "write")
+            if self.handler is None:
+                raise Rejected("closed", "the replica is starting or stopping")
+            return await make(self.handler)
+        except NoEffect as error:
+            return _error(NO_EFFECT, error)
+        except LogTruncated as error:
+            return _error(TRUNCATED, encode_truncated(error))
+        except StorageError as error:  # a consumer has met a damaged record, and another replica may have it intact
+            return _error("REJECTED", f"closed: {error}")
+        except Rejected as error:
+            return _error("REJECTED", f"{error}: not applied")
+        except Unknown as error:
+            return _error("UNKNOWN", f"{error}: may or may not have been applied")
+        except (Refused, ValueError) as error:
+            return _error("ERR", error)
+
+
+def calls_in(call: bytes, signature: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the calls of a worker's request, each with its signature. Raises Rejected."""
+    if signature != SEVERAL:
+        return [(call, signature)]
+    with suppress(cbor2.CBORDecodeError, TypeError, ValueError):
+        calls = [(each, signed) for each, signed in cbor2.loads(call)]
+        if 0 < len(calls) <= WIDE_CALLS and all(type(each) is type(signed) is bytes for each, signed in calls):
+            return calls
+    raise Rejected("malformed", f"expected an array of 1 to {WIDE_CALLS} calls, each with its signature")
+
+
+def _own_session(handle: bytes, user: UserConfig) -> SessionId:
+    """Handles can be guessed, so a user with prefixes has its tag in those of its sessions. Raises Rejected."""
+    session = SessionId.parse(handle.decode())
+    if not user.is_free and session.tag != user.tag:
+        raise Rejected("session_closed", "this user has no such session")
+    return session
+
+
+async def _answer(handler: Handler, args: list[bytes], user: UserConfig) -> bytes:
+    replica = handler.replica
+    match args:
+        case [b"EPAXOS", b"SESSION", b"OPEN", *wide] if wide in ([], [b"WIDE"]):
+            if wide and replica.cluster_version < WIDE_SINCE:
+                raise Rejected("too_new", f"a wide session needs cluster version {WIDE_SINCE}")
+            id_ = await begin_session(handler.opener, tag=0 if user.is_free else user.tag, is_wide=bool(wide))
+            return _bulk(str(id_).encode())
+        case [b"EPAXOS", b"SESSION", b"CLOSE", handle]:
+            await close_session(handler.opener, _own_session(handle, user))
+            return admin.OK
+        case [b"EPAXOS", b"CALL", handle, number, floor, b"INVOKE", call, signature, b"write"]:
+            last = check_number(int(floor), first=0)
+            session = BareSession(replica.dispatcher, _own_session(handle, user), last)
+            if session.id.is_wide:
+                check_window(int(number), min(last, int(number) - 1), WIDE_WINDOW)
+            return _bulk(await handler.write(call, signature, session, check_number(int(number))))
+        case [b"INVOKE", call, signature, b"read" | b"stale" as kind]:
+            return _bulk(await handler.read(call, signature, stale=kind == b"stale"))
+        case [b"INVOKE", b"WAIT", seen] if isinstance(replica.machine, DescribedMachine):
+            return _bulk(await await_change(replica.dispatcher.running, seen))
+        case [b"EXISTS", _]:  # the probes of `client/failover.py`
+            if why_not := replica.dispatcher.driver.readiness.why_not():
+                raise Rejected("no_quorum", why_not)
+            return b":0\r\n"
+        case [b"INFO", _]:
+            return _bulk(b"role:slave" if replica.dispatcher.driver.readiness.why_not() else b"role:master")
+    return admin.error("this replica runs a replicated object, SQLite or a plain log: call it through `epaxos.connect`")
+
+
+def _bulk(data: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(data), data)
+
+
+def _error(code: str, text: object) -> bytes:
+    return f"-{code} {' '.join(str(text).split())}\r\n".encode(errors="backslashreplace")

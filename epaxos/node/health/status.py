@@ -1,0 +1,111 @@
+"""Assembles the status of a running replica, for `Replica.status`. `docs/reference/status.md` explains every field."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import trio
+
+from epaxos._version import VERSION
+from epaxos.engine.space import advice
+from epaxos.machines.interface import DescribedMachine
+from epaxos.node.driver import Driver
+from epaxos.node.membership.role import VOTER
+from epaxos.protocols.interface import Now
+from epaxos.runtime import accel
+from epaxos.runtime.clock import wall_us
+
+
+def status_of(driver: Driver) -> dict[str, Any]:
+    """Return the fields that `epaxos status --json` shows."""
+    engine = driver.engine.status()
+    disk = driver.store.counters
+    why_not = driver.readiness.why_not()
+    members = driver.membership.describe()
+    checkpoints = {**driver.engine.snapshots.status(), "pause_us_max": driver.metrics.pause_us_max}
+    # A read replica may be meant to have no machine, so it reports only that its snapshots fail. A voter reports the
+    # missing machine as a defect, and need not also report the failed snapshots that follow from it.
+    if missing := driver.membership.is_voter and driver.missing_machine:
+        checkpoints["snapshot_failure"] = ""
+    return {
+        "name": driver.name,
+        "protocol": members["protocol"],
+        "epoch": driver.engine.epoch,
+        "role": driver.membership.role,
+        "voters": [[row["name"], row["client"]] for row in members["members"] if row["role"] == VOTER],
+        "cluster_id": members["cluster_id"],
+        "incarnation": driver.incarnation,
+        "up_s": round(trio.current_time() - driver.started_s, 1),
+        **{key: engine[key] for key in ("executed", "behind", "in_flight", "pending", "sessions")},
+        "unlogged_reads": cast(int, engine["unlogged_reads"]) + getattr(driver.hosted, "reads_between_turns", 0),
+        "release": VERSION,
+        "cluster_version": engine["cluster_version"],
+        "newest_version": driver.rollback_check.version.newest,
+        "clock_ahead_us": engine["clock_ahead_us"],
+        "state_age_ms": driver.engine.state_age_ms(Now(driver.now_us(), wall_us())),
+        "checkpoints": checkpoints,
+        "history": _history(driver),
+        "local_reads": driver.engine.local_reads.status(),
+        "quorum": driver.readiness.has_quorum,
+        "ready": not why_not,
+        "sends_calls_on": driver.readiness.out_of_force is not None,
+        "not_ready_reason": why_not,
+        "not_ready_s": driver.readiness.not_ready_s if why_not else 0,
+        "settings_differ": driver.membership.settings_differ(),
+        "limits": {name: getattr(driver.config.limits, name) for name in ("key_bytes", "value_bytes", "sessions")},
+        **driver.findings.status(),
+        "runtime": driver.machine.runtime if isinstance(driver.machine, DescribedMachine) else "",
+        "machine_version": driver.engine.applied.sessions.machine_version,
+        "own_machine_version": 1,
+        "switch_awaits": [],
+        **({} if driver.rollout is None else driver.rollout.status()),
+        "code_defects": [
+            *([missing] if missing else ()),
+            *(() if driver.rollout is None else driver.rollout.defects),
+            *driver.hosts.defects,
+            *(driver.machine.defects if isinstance(driver.machine, DescribedMachine) else ()),
+        ],
+        "peers": driver.links.status(),
+        **driver.metrics.status(),
+        "recent": driver.recent.status(),
+        "detail": engine["protocol"],
+        "disk": {
+            "syncs": disk.syncs,
+            "records": disk.records,
+            "bytes": disk.stored_bytes,
+            "sync_us_max": disk.max_sync_us,
+            "used_bytes": driver.store.used_bytes,
+            "max_bytes": driver.store.max_bytes,
+            "left_bytes": min(driver.store.free_space[:2]),
+            "shortage": int(driver.pressure),
+            "advice": advice(driver.store.free_space) if driver.pressure else "",
+        },
+        "memory": driver.memory.status(),
+        "backup_at_s": driver.exports.done_at_s,
+        "tls": driver.tls.status(),
+        **driver.exposure.status(),
+        "log": {"dropped": driver.log.dropped},
+        "compiled": accel.summary(),
+    }
+
+
+def _history(driver: Driver) -> dict[str, Any] | None:
+    history = driver.engine.applied.history
+    if not driver.engine.snapshots.hands_on_history:
+        return None
+    warning = history.shortage if driver.engine.snapshots.is_archive else ""
+    cause = history.loss.name.lower() if warning else ""
+    return {"first": history.trusted_from, "bytes": history.size_bytes, "warning": warning, "cause": cause}
+
+
+def members_of(driver: Driver) -> dict[str, Any]:
+    """Return the fields of `Replica.members`."""
+    job = driver.changes.active
+    membership = driver.membership
+    return {
+        "cluster": driver.config.cluster,
+        **membership.describe(),
+        "change": "" if job is None else f"{job.plan}: {job.text}",
+        "local_reads": driver.engine.local_reads.status(),
+        "not_serving_reason": membership.why_not_serving(),
+    }

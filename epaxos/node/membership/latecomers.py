@@ -1,0 +1,48 @@
+"""Gives its vote to an initial member that starts for the first time after a change of epoch.
+
+Only an older cluster has such members: it may have begun with a majority.
+
+An empty directory votes only in epoch 0. Later it joins as a learner, since the peers that knew an earlier disk of its
+name may have left the cluster. But a program changes the epoch with one call of `local_reads`, perhaps before its last
+site has started. So the voters replace a member that they have never met by the learner of its name.
+
+That is the change which `epaxos members replace` makes, with the same checks. It is safe even if the member has had
+another disk, because the learner gets a new member id, and votes only in a new epoch.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import trio
+
+from epaxos.engine.preflight import WAIT_S
+from epaxos.errors import EpaxosError
+from epaxos.node.membership.changes import Changes, Job
+from epaxos.node.membership.plan import Plan
+from epaxos.node.membership.role import Membership
+from epaxos.node.observe.log import Log
+
+LOOK_S: Final = 1.0
+"""The interval at which the voter of lane 0 looks for latecomers. Later lanes look less often, so they seldom race."""
+
+
+async def promote_latecomers(membership: Membership, changes: Changes, log: Log) -> None:
+    """Promote each latecomer that has caught up. Return when all voters have been met, since that stays so.
+
+    No operator waits for these changes, so each cause that holds one back is logged, once whatever its figures.
+    """
+    roster, logged = membership.roster, set[str]()
+    while roster.newest is None or not all(each.disk for each in roster.others()):
+        await trio.sleep(LOOK_S * (1 + (membership.engine.lane or 0)))
+        for learner in roster.learners():
+            plan = Plan(add=(learner.name,), remove=(learner.name,))
+            try:
+                for dry_run in (True, False):  # a change that waits would keep an operator's change out
+                    if membership.is_voter and membership.is_latecomer(learner):
+                        await changes.carry_out(Job(plan, WAIT_S, dry_run=dry_run, is_automatic=True))
+            except EpaxosError as error:  # the next round tries again
+                if membership.is_latecomer(learner) and (cause := re.sub(r"\b\d+", "", str(error))) not in logged:
+                    logged.add(cause)
+                    log.event("change_postponed", f"{learner.name} is not promoted yet: {error}")

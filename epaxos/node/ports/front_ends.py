@@ -1,0 +1,78 @@
+"""The gateways of one incarnation, as a stop sees them. `node/stop.py` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple, Protocol as Interface
+
+import trio
+
+from epaxos.net.endpoint import DRAIN_MAX_S
+
+
+class Pops(Interface):
+    """The part of `kv.server.blocking.BlockedClients` that a stop needs."""
+
+    @property
+    def holds_elements(self) -> bool:
+        """True if an element may have been popped that is neither delivered nor pushed back."""
+
+    def hold_pops(self, is_on: bool) -> None:
+        """Begin no pop from now on, or begin them again."""
+
+
+class _FrontEnd(NamedTuple):
+    pops: Pops
+    stopping: trio.Event
+    drained: trio.Event
+
+
+class FrontEnds:
+    """The gateways that serve clients. A program may have several ports."""
+
+    def __init__(self, changed: Callable[[], None]) -> None:
+        """`changed` is called when a gateway comes or goes."""
+        self._changed = changed
+        self._serving: list[_FrontEnd] = []
+        self._is_stopping = False
+        self._is_holding = False
+
+    def __len__(self) -> int:
+        """The number of gateways."""
+        return len(self._serving)
+
+    @contextmanager
+    def serving(self, pops: Pops, stopping: trio.Event) -> Iterator[None]:
+        """Count a gateway while the block lasts. Once `stopping` is set, it must drain its clients and end."""
+        if self._is_stopping:
+            stopping.set()
+        pops.hold_pops(self._is_holding)
+        self._serving.append(front_end := _FrontEnd(pops, stopping, trio.Event()))
+        self._changed()
+        try:
+            yield
+        finally:
+            self._serving.remove(front_end)
+            front_end.drained.set()
+            self._changed()
+
+    @property
+    def holds_elements(self) -> bool:
+        """See `Pops`."""
+        return any(each.pops.holds_elements for each in self._serving)
+
+    def hold_pops(self, is_on: bool) -> None:
+        """See `Pops`."""
+        self._is_holding = is_on
+        for each in self._serving:
+            each.pops.hold_pops(is_on)
+
+    async def drain(self) -> None:
+        """Let the gateways answer their clients. Once the replica has stopped, they can neither send nor push back."""
+        self._is_stopping = True
+        for each in self._serving:
+            each.stopping.set()
+        with trio.move_on_after(DRAIN_MAX_S):
+            while self._serving:
+                await self._serving[0].drained.wait()
