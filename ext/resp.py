@@ -24,10 +24,10 @@ from epaxos.kv.commands.registry import ONE
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.keyspace.numbers import parse_i64
 from epaxos.kv.parse import resp
+from epaxos.kv.parse.command_table import TABLE, Shape, Spec
 from epaxos.kv.parse.commands import packed_bytes, plan
 from epaxos.kv.parse.inline import split_inline
 from epaxos.kv.parse.items import Item, Packed, ParseLimits, Refused
-from epaxos.kv.parse.table import TABLE, Shape, Spec
 
 if cython.compiled:
     from cython.cimports.epaxos._ext.packing import siphash

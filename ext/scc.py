@@ -15,7 +15,7 @@ meets a parked id parks in that id's wait list. A wait list always waits for an 
 id, so waits cannot form a cycle.
 
 **Cost.** Edges are not stored. They are found in the *targets* of an id (`tables/unexecuted.py`), which hold sorted
-*slot lists* (`tables/key_index.py`). The edges into one slot list are a prefix of that list. A walk scans each slot
+*slot lists* (`tables/nodes_by_key.py`). The edges into one slot list are a prefix of that list. A walk scans each slot
 list once, and caches the lowest Tarjan index of every prefix, which is all that the algorithm needs. So a walk costs
 the ids it visits times their keys and lanes, however many edges there are. An id without conflicts needs no walk.
 """
@@ -32,8 +32,8 @@ from epaxos.protocols.interface import Order
 
 if not cython.compiled:
     from epaxos._ext.raw import ssize, u64
-    from epaxos._ext.tables.key_index import SlotList
     from epaxos._ext.tables.nodes import EXECUTED, PARKED, READY, UNDECIDED, Node, WaitList
+    from epaxos._ext.tables.nodes_by_key import SlotList
     from epaxos._ext.tables.touch import IN_BATCH, Touch
     from epaxos._ext.tables.unexecuted import Unexecuted, targets, writes_at
     from epaxos._ext.tables.vectors import is_vector

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from epaxos.runtime.terminal.columns import Column, ms, render
 from epaxos.runtime.terminal.console import Commands, echo, run_line
-from epaxos.runtime.terminal.tables import Column, ms, render
 from epaxos.topology import bounds, builtin_names, load
 from epaxos.topology.lab.cli import COMMANDS
 from epaxos.topology.options import as_json, choose, sites_option

@@ -19,7 +19,7 @@ from epaxos.errors import ConfigError, ConfigWarning
 from epaxos.node.config.text_file import decode, parse_toml
 from epaxos.topology.cells import ZIP
 from epaxos.topology.matrix import MAX_RTT_MS, Matrix, check_square, nearest, place, position
-from epaxos.topology.table import read_table
+from epaxos.topology.round_trips import read_table
 
 MAX_FILE_BYTES: Final = 1 << 20
 

@@ -20,7 +20,7 @@ from epaxos.bench.load.tally import percentile, percentile_interval
 from epaxos.bench.report import plain
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.runtime.terminal.amount import POSITIVE, Amount
-from epaxos.runtime.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.columns import Column, ms, render
 
 NEVER_BYTES: Final = 1 << 60
 KEYS: Final = 10_000

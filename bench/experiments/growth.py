@@ -22,7 +22,7 @@ from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.bench.load.closed_loop import COMMANDS_AHEAD, ClosedLoad, run
 from epaxos.bench.report import charts, plain
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
-from epaxos.runtime.terminal.tables import Column, render
+from epaxos.runtime.terminal.columns import Column, render
 
 CLIENTS: Final = 12
 WINDOW: Final = 250

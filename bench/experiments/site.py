@@ -24,9 +24,9 @@ from epaxos.bench.load.schedule import Kind
 from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import YCSB, CellLoad, lead_us
 from epaxos.bench.report.compare import metrics, section
-from epaxos.bench.report.findings import Findings
-from epaxos.bench.report.merge import comparison, symmetric
+from epaxos.bench.report.conclusions import Findings
 from epaxos.bench.report.plain import Result
+from epaxos.bench.report.site_files import comparison, symmetric
 from epaxos.errors import ConfigError, EpaxosError
 from epaxos.node.config import Config
 from epaxos.runtime.nursery import bare_nursery

@@ -23,7 +23,7 @@ from epaxos.bench.report.throughput import metrics, section
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import BASELINES
 from epaxos.runtime.terminal.amount import PERCENT, Amount
-from epaxos.runtime.terminal.tables import ABSENT, Column, ms, percent, render
+from epaxos.runtime.terminal.columns import ABSENT, Column, ms, percent, render
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,8 +27,8 @@ from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.errors import EpaxosError
 from epaxos.node.config import Config
 from epaxos.node.config.writing import replica_tables, rewritten
+from epaxos.node.membership.change import Plan
 from epaxos.node.membership.lease_change import LeaseChange
-from epaxos.node.membership.plan import Plan
 from epaxos.node.security import handshake
 from epaxos.node.security.certificates import client_context
 from epaxos.runtime import system

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from epaxos.errors import ConfigError
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.node import SYNC_MIN_US
+from epaxos.testing.sim.simulated_node import SYNC_MIN_US
 
 _MS_MAX: Final = 10_000
 _MS: Final = r"(\d{1,9}(?:\.\d+)?)"

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from epaxos.bench.harness.comparison import Cell
-from epaxos.bench.load import trace
+from epaxos.bench.load import user_trace
 from epaxos.bench.load.tally import Ended
 from epaxos.errors import ConfigError
 
 COLUMNS: Final = (
     *("cell", "protocol", "leader", "workload", "offered_per_s", "links", "disk"),
-    *trace.COLUMNS,
+    *user_trace.COLUMNS,
     *("outcome", "commit_ms", "execute_ms"),
     "voters",
 )
@@ -25,7 +25,7 @@ COLUMNS: Final = (
 
 _ESCAPED: Final = ("=", "+", "-", "@", "'")
 """A spreadsheet evaluates a cell that begins with one of the first four. The last one keeps escaped keys distinct."""
-_OPS: Final = {kind: op for op, kind in trace.OPS.items()}
+_OPS: Final = {kind: op for op, kind in user_trace.OPS.items()}
 
 BySite = Mapping[str, Iterable[Ended]]
 

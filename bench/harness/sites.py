@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from epaxos.bench.load.tally import percentile, rank
 from epaxos.node.observe.metrics import fast_share
-from epaxos.runtime.terminal import tables
-from epaxos.runtime.terminal.tables import Column
+from epaxos.runtime.terminal import columns
+from epaxos.runtime.terminal.columns import Column
 from epaxos.topology import bounds
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def links_off(matrix: Matrix, links_us: dict[str, dict[str, int]]) -> list[str]:
         for rtt_us, peer in matrix.nearest(site):
             seen_us = links_us[site].get(peer)
             if seen_us is None or abs(seen_us - rtt_us) > rtt_us * LINK_TOLERANCE + LINK_SLACK_US:
-                off.append(f"{site} to {peer} {tables.ms(seen_us)} ms instead of {tables.ms(rtt_us)} ms")
+                off.append(f"{site} to {peer} {columns.ms(seen_us)} ms instead of {columns.ms(rtt_us)} ms")
     return off
 
 
@@ -180,7 +180,7 @@ class _Figure(NamedTuple):
 
     title: str
     value: Callable[[SiteResult], float | None]
-    shown: Callable[[float | None], str] = tables.ms
+    shown: Callable[[float | None], str] = columns.ms
 
 
 def render(sites: Sequence[SiteResult], whole: Whole, protocol: str, raft_leader: str) -> str:
@@ -188,12 +188,12 @@ def render(sites: Sequence[SiteResult], whole: Whole, protocol: str, raft_leader
     figures = _figures(sites, protocol, raft_leader)
     titles = [Column("site", right=False), Column("waits\nfor", right=False), *(Column(each.title) for each in figures)]
     rows = [[site.site, site.edge, *(each.shown(each.value(site)) for each in figures)] for site in sites]
-    together = {"execution\np50": tables.ms(whole.p50), "execution\np99": tables.ms(whole.p99)}
-    table = tables.render(titles, rows, foot=[["all", "", *(together.get(each.title, "") for each in figures)]])
+    together = {"execution\np50": columns.ms(whole.p50), "execution\np99": columns.ms(whole.p99)}
+    table = columns.render(titles, rows, foot=[["all", "", *(together.get(each.title, "") for each in figures)]])
     means = (
-        f"The mean execution takes {tables.ms(whole.mean)} ms. The computed means are"
-        f" {tables.ms(_mean([site.optimum_us for site in sites]))} for the optimum, and"
-        f" {tables.ms(_mean([site.raft_us for site in sites]))} for Raft from {raft_leader}."
+        f"The mean execution takes {columns.ms(whole.mean)} ms. The computed means are"
+        f" {columns.ms(_mean([site.optimum_us for site in sites]))} for the optimum, and"
+        f" {columns.ms(_mean([site.raft_us for site in sites]))} for Raft from {raft_leader}."
     )
     return "\n".join([table, "", means, *_notes(sites), "", _verdict(sites, protocol)])
 
@@ -208,8 +208,8 @@ def _figures(sites: Sequence[SiteResult], protocol: str, raft_leader: str) -> li
         _Figure("commit\np99", lambda site: site.commit_p99_us),
         _Figure("execution\np50", lambda site: site.execute_p50_us),
         _Figure("execution\np99", lambda site: site.execute_p99_us),
-        _Figure("ex. p50 /\noptimum", lambda site: site.ratio, tables.ratio),
-        _Figure("cold on\nfast path", lambda site: site.cold_fast_share, tables.percent),
+        _Figure("ex. p50 /\noptimum", lambda site: site.ratio, columns.ratio),
+        _Figure("cold on\nfast path", lambda site: site.cold_fast_share, columns.percent),
         _Figure(f"Raft from {raft_leader}\ncomputed", lambda site: site.raft_us),
     ]
     if not _bound_is_optimum(sites):
@@ -229,26 +229,26 @@ def _mean(values: Sequence[float | None]) -> float | None:
 
 def _notes(sites: Sequence[SiteResult]) -> list[str]:
     answered, hot = sum(site.answered for site in sites), sum(site.answered_hot for site in sites)
-    share = tables.percent(hot / answered if answered else None)
+    share = columns.percent(hot / answered if answered else None)
     failed = {name: sum(getattr(site, name) for site in sites) for name in ("rejected", "unknown", "other", "unsent")}
     counts = ", ".join(f"{count} {name}" for name, count in failed.items() if count) or "none failed"
     notes = [f"{answered} commands answered, {hot} of them on the one hot key ({share}); {counts}."]
     notes += [f"  {site.site}: {count} × {text}" for site in sites for text, count in site.reasons.items()]
     hot_share = _mean([site.hot_fast_share for site in sites])
     if hot_share is not None:
-        notes.append(f"Hot commands on the fast path: {tables.percent(hot_share)} (mean over the sites).")
+        notes.append(f"Hot commands on the fast path: {columns.percent(hot_share)} (mean over the sites).")
     lags = [site.lag_p99_us for site in sites if site.lag_p99_us is not None]
-    lag = f"; of it, the load generator's own delay: p99 {tables.ms(max(lags))}" if lags else ""
+    lag = f"; of it, the load generator's own delay: p99 {columns.ms(max(lags))}" if lags else ""
     notes.append(f"Times in ms. Execution: from the intended send time to the reply{lag}.")
     if any(None in (site.commit_p99_us, site.execute_p99_us) for site in sites):
-        notes.append(f"{tables.ABSENT}: too few samples.")
+        notes.append(f"{columns.ABSENT}: too few samples.")
     return notes
 
 
 def _verdict(sites: Sequence[SiteResult], protocol: str) -> str:
     bound = "the optimum" if _bound_is_optimum(sites) else f"the {protocol} bound"
     far = [
-        f"{site.site} {tables.ms(site.commit_p50_us)} against {tables.ms(site.allowed_us)} allowed"
+        f"{site.site} {columns.ms(site.commit_p50_us)} against {columns.ms(site.allowed_us)} allowed"
         for site in sites
         if site.commit_p50_us is not None and not site.near_bound
     ]

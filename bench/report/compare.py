@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from epaxos.bench.report.charts import Chart, Series
-from epaxos.bench.report.findings import (
+from epaxos.bench.report.conclusions import (
     FIGURES,
     Findings,
     doubts,
@@ -25,7 +25,7 @@ from epaxos.bench.report.findings import (
 )
 from epaxos.bench.report.page import bullets, folded, in_ms, paragraph, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.runtime.terminal.tables import ms, per_s
+from epaxos.runtime.terminal.columns import ms, per_s
 
 _DETAILED_MAX: Final = 3
 """With more loads than this, a page has the charts of only the first load of each workload."""

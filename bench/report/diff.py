@@ -11,12 +11,12 @@ import click
 
 from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.options import JSON, warn_unused
+from epaxos.bench.report.conclusions import cores, is_model
 from epaxos.bench.report.document import complete, differences, read
-from epaxos.bench.report.findings import cores, is_model
 from epaxos.bench.report.plain import Key, Result
 from epaxos.errors import ConfigError
 from epaxos.runtime.terminal.amount import NOT_NEGATIVE
-from epaxos.runtime.terminal.tables import ABSENT, Column, render
+from epaxos.runtime.terminal.columns import ABSENT, Column, render
 
 
 def changes(old: Result, new: Result) -> list[dict[str, Any]]:

@@ -10,12 +10,12 @@ from typing import Any, Final
 from epaxos.bench.harness.places import in_words
 from epaxos.bench.harness.tuning import tuned
 from epaxos.bench.report.charts import Band, Chart, Series
+from epaxos.bench.report.conclusions import LAG_MAX_US, Table, real_or_virtual
 from epaxos.bench.report.faults import median_and_worst
-from epaxos.bench.report.findings import LAG_MAX_US, Table, real_or_virtual
 from epaxos.bench.report.page import folded, paragraph, table
 from epaxos.bench.report.plain import Key, Result
 from epaxos.protocols.registry import title_of
-from epaxos.runtime.terminal.tables import ABSENT, ms
+from epaxos.runtime.terminal.columns import ABSENT, ms
 
 _OVER_SEEDS: Final = {
     "longest wait:\nhot key": ("shared", "wait_us"),

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from epaxos.bench.report.findings import Table
+from epaxos.bench.report.conclusions import Table
 from epaxos.bench.report.plain import Result
-from epaxos.runtime.terminal.tables import ABSENT
+from epaxos.runtime.terminal.columns import ABSENT
 
 WAITS: Final = {"hot key": "hot_max_us", "other keys": "other_max_us", "own clients": "own_max_us"}
 """The title of a column -> its metric."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 from epaxos.bench.report.charts import Chart, Series
 from epaxos.bench.report.page import table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.runtime.terminal.tables import ABSENT
+from epaxos.runtime.terminal.columns import ABSENT
 
 HEAD: Final = ("commands/s", "p50, ms", "p99, ms", "CPU µs a command", "syncs a command", "load µs a command", "errors")
 

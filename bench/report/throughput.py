@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from epaxos.bench.report.charts import Chart, Series
 from epaxos.bench.report.page import in_ms, table
 from epaxos.bench.report.plain import Key, Result
-from epaxos.runtime.terminal.tables import count, ms, percent
+from epaxos.runtime.terminal.columns import count, ms, percent
 
 
 def section(result: Result) -> Iterator[str | Chart]:

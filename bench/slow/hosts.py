@@ -21,7 +21,7 @@ import trio
 from epaxos.bench.harness import processors
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.harness.wan import open_wan
-from epaxos.bench.report.findings import BUSY_MAX
+from epaxos.bench.report.conclusions import BUSY_MAX
 from epaxos.errors import ConfigError
 from epaxos.runtime import system
 from epaxos.runtime.unix import os

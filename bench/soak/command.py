@@ -19,8 +19,8 @@ from epaxos.node.config.limits import LimitsConfig
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.quorums import MAX_REPLICAS
 from epaxos.runtime.terminal.amount import POSITIVE, Amount
-from epaxos.runtime.terminal.tables import ABSENT, Column, render
-from epaxos.testing.history import OPERATIONS_MAX
+from epaxos.runtime.terminal.columns import ABSENT, Column, render
+from epaxos.testing.client_history import OPERATIONS_MAX
 from epaxos.topology.options import choose
 
 SITES_MIN: Final = 3

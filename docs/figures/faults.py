@@ -8,10 +8,10 @@ from typing import Final
 
 from epaxos.bench.harness.tuning import TUNING_WORDS
 from epaxos.bench.harness.virtual_clients import LEAVE_US
+from epaxos.bench.report.conclusions import Table
 from epaxos.bench.report.faults import counts, waits_by_victim
-from epaxos.bench.report.findings import Table
 from epaxos.bench.report.plain import Result
-from epaxos.runtime.terminal.tables import ABSENT
+from epaxos.runtime.terminal.columns import ABSENT
 
 RAFTS: Final = ("raft", "raft-tuned")
 WAITS: Final = {"hot key": "hot_max_us", "other keys": "other_max_us", "its clients": "own_max_us"}

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from docs.figures.tables import Pieces, whole_ms
-from epaxos.bench.report.findings import FIGURES, Findings, Table, doubts
+from epaxos.bench.report.conclusions import FIGURES, Findings, Table, doubts
 from epaxos.bench.report.plain import Result
 
 TOLERANCE: Final = 0.05

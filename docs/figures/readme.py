@@ -11,9 +11,9 @@ from docs.figures.tables import WORDS, Pieces, name_of, whole_ms
 from epaxos.bench.harness import etcd
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import by_site
-from epaxos.bench.report.findings import Findings, Table, doubts
+from epaxos.bench.report.conclusions import Findings, Table, doubts
 from epaxos.bench.report.plain import Result
-from epaxos.runtime.terminal.tables import ABSENT, ms
+from epaxos.runtime.terminal.columns import ABSENT, ms
 
 _SYSTEMS: Final = ("epaxos", "raft", etcd.NAME)
 _BACKENDS: Final = {"netem": "`tc netem`", "tun": "the router in user space", "none": "delays inside the replicas"}

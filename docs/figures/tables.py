@@ -8,8 +8,7 @@ from typing import Any, Final
 from epaxos.bench.experiments.contention import LOADS
 from epaxos.bench.harness import etcd
 from epaxos.bench.harness.sites import VERDICT_SLACK_US, VERDICT_TOLERANCE
-from epaxos.bench.report.faults import median_and_worst
-from epaxos.bench.report.findings import (
+from epaxos.bench.report.conclusions import (
     FIGURES,
     Findings,
     Table,
@@ -17,9 +16,10 @@ from epaxos.bench.report.findings import (
     failures,
     with_interval,
 )
+from epaxos.bench.report.faults import median_and_worst
 from epaxos.bench.report.peers import in_order
 from epaxos.bench.report.plain import Result
-from epaxos.runtime.terminal.tables import ABSENT, ms, percent
+from epaxos.runtime.terminal.columns import ABSENT, ms, percent
 
 NAMES: Final = {"epaxos": "EPaxos", "raft": "Raft", "paxos": "Multi-Paxos", "vr": "VR", "zab": "Zab"}
 """The systems whose names are spelled otherwise in prose."""

@@ -8,8 +8,18 @@ from typing import Final, NamedTuple
 
 from docs.figures.faults import RAFTS, ROLES, WAITS, worst_waits
 from docs.figures.tables import WORDS
+from epaxos.bench.report.conclusions import (
+    Estimate,
+    Findings,
+    Table,
+    Verdict,
+    compare,
+    estimate,
+    failures,
+    flaws,
+    verdict,
+)
 from epaxos.bench.report.failover import label, longest
-from epaxos.bench.report.findings import Estimate, Findings, Table, Verdict, compare, estimate, failures, flaws, verdict
 from epaxos.bench.report.plain import Result
 
 _COLUMNS: Final[dict[str, set[Verdict]]] = {

@@ -11,7 +11,7 @@ import trio
 
 from epaxos.client import Client
 from epaxos.client.failover import PROBE_TIMEOUT_S, ROLE, serves
-from epaxos.client.names import prefetch
+from epaxos.client.resolver import prefetch
 from epaxos.command import MAX_KEY_BYTES, MAX_PACKED_BYTES
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.kv.parse.commands import plan

@@ -23,8 +23,8 @@ from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.peers.hello import disks_of
 from epaxos.protocols.interface import LogView, Now
 from epaxos.protocols.registry import spec_of
+from epaxos.runtime.terminal.columns import Column, render
 from epaxos.runtime.terminal.console import EXIT_DONE, EXIT_FAILED, Console
-from epaxos.runtime.terminal.tables import Column, render
 from epaxos.storage.damage import SpoiledRecord
 from epaxos.storage.directory import RECORDS, Identity, looked_at, unusable
 from epaxos.storage.file_check import check_file

@@ -8,11 +8,11 @@ from typing import Any, Final
 from epaxos.cli import members
 from epaxos.cli.status import gather
 from epaxos.node.config import Config
+from epaxos.node.membership.change import TIMEOUT_S, Plan
 from epaxos.node.membership.lease_change import LeaseChange, shown
-from epaxos.node.membership.plan import TIMEOUT_S, Plan
 from epaxos.node.observe.health import Status, lease_state, lease_troubles, local_share, newest
+from epaxos.runtime.terminal.columns import ABSENT, Column, percent, render
 from epaxos.runtime.terminal.console import Console
-from epaxos.runtime.terminal.tables import ABSENT, Column, percent, render
 
 CLOCKS: Final = (
     "reads of these keys now depend on the rates of clocks. A holder in a virtual machine that is paused or migrated "

@@ -13,7 +13,7 @@ import click
 
 from epaxos.cli.app import SECTIONS, cli
 from epaxos.cli.commands.do import STRING_COMMANDS
-from epaxos.node.config.keys import KeyDoc, key_docs
+from epaxos.node.config.key_help import KeyDoc, key_docs
 from epaxos.protocols.registry import PROTOCOLS, all_messages
 from epaxos.runtime.terminal.console import Commands
 
@@ -165,7 +165,7 @@ def messages_page() -> str:
 
 def redis_page() -> str:
     """`docs/reference/redis.md`."""
-    from epaxos.kv.parse.table import TABLE
+    from epaxos.kv.parse.command_table import TABLE
 
     lines = [
         "# Commands for Redis clients\n",

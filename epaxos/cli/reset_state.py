@@ -11,7 +11,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from epaxos.engine.epochs.history import stored_configuration
-from epaxos.engine.snapshot.store import Condition, Snapshots, reset_records, undo_records
+from epaxos.engine.snapshot.snapshots import Condition, Snapshots, reset_records, undo_records
 from epaxos.errors import ConfigError
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.protocols.interface import LogView

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from epaxos.client.link import Word, to_bytes
 from epaxos.command import Command
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.parse.commands import arity_fits
 from epaxos.kv.parse.items import Blocking, Refused
-from epaxos.kv.parse.table import TABLE
 
 
 def may_block(words: tuple[Word, ...]) -> bool:

@@ -1,7 +1,7 @@
 """The driver, which connects the pure engine to sockets, a disk and a clock. No rule of a protocol lives here.
 
 `incarnation.py` creates one `Driver` for each run of the replica, and `Replica` submits commands through it. The driver
-only runs turns: `parts.py` builds the engine and the parts around it.
+only runs turns: `assembly.py` builds the engine and the parts around it.
 
 Clients, peers and the disk put inputs into an inbox. `net/loop.py` reads all sockets and then calls `Driver._turn`.
 That method passes the inputs to one `Engine.turn`, and carries out the result: it queues the messages on the links and
@@ -23,8 +23,8 @@ from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StateFetched, StorageError
 from epaxos.net.endpoint import READ_BYTES
 from epaxos.net.loop import Loop
+from epaxos.node.assembly import Parts
 from epaxos.node.observe.progress import Progress
-from epaxos.node.parts import Parts
 from epaxos.protocols.interface import NEVER, Note, Now
 from epaxos.storage.interface import BatchSeq, WriteBatch
 

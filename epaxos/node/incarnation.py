@@ -33,7 +33,7 @@ from epaxos.node.driver import Driver
 from epaxos.node.membership.latecomers import promote_latecomers
 from epaxos.node.membership.restored import apply_backup, promote_members
 from epaxos.node.membership.role import READ_REPLICA, Joining
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.hello import fingerprint
 from epaxos.node.peers.roster import Roster
 from epaxos.node.security.exposure import check_ports

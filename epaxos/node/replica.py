@@ -12,9 +12,9 @@ import trio
 
 from epaxos.engine.log.texts import TextReader, text_of_number
 from epaxos.errors import Rejected
-from epaxos.machines.functions import FunctionRead
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.machines.opaque import opaque_command, opaque_query
+from epaxos.machines.read_functions import FunctionRead
 from epaxos.node.backup.save import save
 from epaxos.node.calls.dispatcher import NOT_OPAQUE, Dispatcher
 from epaxos.node.calls.function_reads import FunctionReads
@@ -34,9 +34,9 @@ from epaxos.node.consumer import (
 )
 from epaxos.node.driver import Driver
 from epaxos.node.health.status import members_of, status_of
-from epaxos.node.membership.changes import Changes, Job
+from epaxos.node.membership.change import TIMEOUT_S, Plan
 from epaxos.node.membership.lease_change import LeaseChange, Prefixes, encoded
-from epaxos.node.membership.plan import TIMEOUT_S, Plan
+from epaxos.node.membership.steps import Changes, Job
 from epaxos.packing import pack_barrier
 
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Any
 
 from epaxos.machines.copying import FROZENDICT
-from epaxos.node.embedding.kinds import is_model
+from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.encoding.forms import SCALARS, Form
 
 Annotation = list[list[Any]]

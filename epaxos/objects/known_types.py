@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from epaxos.machines.release import modules_of
-from epaxos.node.embedding.kinds import is_model
+from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.annotations import attribute_hints, classes_in, complete_hints_of, hints_of
 from epaxos.objects.encoding.forms import SENTINEL, Converter, is_record, name_of
 from epaxos.objects.encoding.standard import STANDARD_MODULES, standard_converters

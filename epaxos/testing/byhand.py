@@ -17,7 +17,7 @@ from epaxos.engine import submission
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member, stop_of
 from epaxos.engine.epochs.history import builder
-from epaxos.engine.snapshot.store import reset_records, undo_records
+from epaxos.engine.snapshot.snapshots import reset_records, undo_records
 from epaxos.engine.submission import Cancel, Change, Damaged, Limits, PeerEpoch, StaleRead, Submit, Synced, Version
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, Unknown
@@ -44,7 +44,7 @@ from epaxos.storage.interface import BatchSeq
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.corruption import CorruptLog, Flaw, Flaws, lose_cache, overwrite
 from epaxos.testing.invariants.probes import WatchedExecutor
-from epaxos.testing.sim.forks import Forks
+from epaxos.testing.sim.random_streams import Forks
 
 SECRET: Final = bytes(range(16))
 """The secret of every simulated cluster."""

@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 from epaxos.node.config import Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.objects.machine import CHANGING_READ_EVENT, ObjectMachine
 from epaxos.objects.proxy import replica_of, replicate
 from epaxos.objects.replicated import Replicated

@@ -16,8 +16,8 @@ from epaxos.ids import Vector
 if not cython.compiled:
     from epaxos._ext.raw import ssize, u64
     from epaxos._ext.tables.hash_table import HashTable
-    from epaxos._ext.tables.key_index import KeyIndex
     from epaxos._ext.tables.nodes import Node
+    from epaxos._ext.tables.nodes_by_key import KeyIndex
     from epaxos._ext.tables.touch import Touch
 
 SOLE_READER = cython.declare(u64, 1)

@@ -10,9 +10,9 @@ import trio
 
 import epaxos
 from epaxos.machines.host_failures import is_host_failure
-from epaxos.node.deploys import relay
+from epaxos.node.deploys import forwarding
 from epaxos.objects import call_coalescer, signatures
-from epaxos.objects.encoding import checks
+from epaxos.objects.encoding import round_trip
 from epaxos.objects.schema import schema_of
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import History, place
@@ -118,7 +118,7 @@ class Files(epaxos.Replicated, converters={PurePosixPath: (str, PurePosixPath)})
 
 @pytest.mark.trio
 async def test_converted_values_are_checked_in_small_and_in_large_snapshots(autojump_clock, opened, tmp_path):
-    for size_bytes in 10, 4 * checks.SMALL_BYTES:
+    for size_bytes in 10, 4 * round_trip.SMALL_BYTES:
         async with opened(Files) as files:
             await files.fill(size_bytes)
             await epaxos.replica_of(files).snapshot(fresh=True)
@@ -140,11 +140,11 @@ async def test_a_class_whose_description_fits_no_frame_does_not_start(autojump_c
 
 @pytest.mark.trio
 async def test_a_voter_sends_on_only_so_many_calls_of_a_bounded_size(autojump_clock, monkeypatch, nursery):
-    monkeypatch.setattr(relay, "REQUESTS_MAX", 2)
-    monkeypatch.setattr(relay, "BYTES_MAX", 100)
+    monkeypatch.setattr(forwarding, "REQUESTS_MAX", 2)
+    monkeypatch.setattr(forwarding, "BYTES_MAX", 100)
     sent = []
     silent = SimpleNamespace(name="VA", is_linked=True, inbound=None, outbound=None, send_relayed=sent.append)
-    own = relay.Relay(SimpleNamespace(first_incarnation=1, timeout_s=10, attached=True), print)
+    own = forwarding.Relay(SimpleNamespace(first_incarnation=1, timeout_s=10, attached=True), print)
     monkeypatch.setattr(own, "_nearest", lambda: silent)
     with pytest.raises(epaxos.Rejected, match="too_large"):
         await own._ask("session", bytes(100))

@@ -4,8 +4,8 @@ import pytest
 
 import epaxos
 from epaxos.engine.snapshot import merger
-from epaxos.node.membership import changes
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership import steps
+from epaxos.node.membership.change import Plan
 from epaxos.node.peers import links
 from epaxos.testing import cluster
 from tests.support.cluster import History, until
@@ -28,7 +28,7 @@ async def length(replica):
 async def test_a_snapshot_is_written_fetched_deleted_and_read_in_small_steps(autojump_clock, monkeypatch):
     monkeypatch.setattr("epaxos.engine.snapshot.write_pace.UNSYNCED_BYTES", 1)
     monkeypatch.setattr("epaxos.engine.snapshot.fetch.PARTS_MAX", 5)
-    monkeypatch.setattr("epaxos.engine.snapshot.store.DELETED_AT_ONCE", 2)
+    monkeypatch.setattr("epaxos.engine.snapshot.snapshots.DELETED_AT_ONCE", 2)
     monkeypatch.setattr("epaxos.node.consumer.LIST_BYTES_MAX", 100_000)
     async with cluster(History, limits=NO_LOG) as sites:
         await sites.stop("IR")
@@ -88,10 +88,10 @@ async def test_the_index_of_keys_begins_a_new_stretch_before_its_cursors_overflo
 async def test_a_replica_remembers_only_its_last_changes(autojump_clock):
     async with cluster(History) as sites:
         jobs = sites.replicas["CA"].changes
-        for token in map(str, range(changes.JOBS_KEPT + 1)):
+        for token in map(str, range(steps.JOBS_KEPT + 1)):
             jobs.start(token, Plan(protocol="raft"), 10, dry_run=True)
             await until(lambda: jobs.poll(token)["state"] == "done")  # noqa: B023
-        assert list(jobs._jobs) == [str(number + 1) for number in range(changes.JOBS_KEPT)]
+        assert list(jobs._jobs) == [str(number + 1) for number in range(steps.JOBS_KEPT)]
 
 
 async def test_a_replica_remembers_the_complaints_about_only_so_many_hosts(autojump_clock):

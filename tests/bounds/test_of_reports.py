@@ -15,13 +15,13 @@ from epaxos.cli.importing import import_checks, redis_values
 from epaxos.command import Entry
 from epaxos.engine.apply import results
 from epaxos.engine.epochs.lease_table import LeaseTable
-from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.snapshot.snapshots import part_key
 from epaxos.node.config import Config
-from epaxos.node.config.keys import key_docs
+from epaxos.node.config.key_help import key_docs
 from epaxos.node.health import heap
 from epaxos.node.membership.lease_change import describe_leases
 from epaxos.node.observe import logging_bridge
-from epaxos.node.security import refusals
+from epaxos.node.security import refusal_log
 from tests.support.kv import batch
 
 
@@ -39,8 +39,8 @@ def test_the_log_of_an_epoch_names_only_a_few_leases():
 
 @pytest.mark.trio
 async def test_only_a_few_refusals_of_a_period_are_logged(autojump_clock):
-    seen = refusals.Refusals()
-    assert sum(seen.should_log(f"127.0.0.{host}:1", "wrong") for host in range(40)) == refusals.LINES_MAX
+    seen = refusal_log.Refusals()
+    assert sum(seen.should_log(f"127.0.0.{host}:1", "wrong") for host in range(40)) == refusal_log.LINES_MAX
 
 
 def test_a_logger_that_hangs_loses_the_records_beyond_its_queue(monkeypatch):

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from epaxos.engine.snapshot import repair, rivals
-from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.snapshot.snapshots import part_key
 from epaxos.ids import InstanceId
 from epaxos.messages import MAX_RANGES, SlotRange
 from epaxos.protocols.epaxos.recovery.retransmission import BACK_OFF_MAX

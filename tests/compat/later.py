@@ -6,7 +6,7 @@ from epaxos.cli import main
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import Call
 from epaxos.kv.commands.registry import operation
-from epaxos.kv.parse.table import TABLE, Shape, Spec
+from epaxos.kv.parse.command_table import TABLE, Shape, Spec
 from epaxos.storage.identity import NEWEST_VERSION
 
 SHOUT = 0x7F

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.command_table import TABLE
 from tests.compat import mall, objects, program, till
 from tests.compat.releases import HERE, RELEASES, extract
 

@@ -9,7 +9,7 @@ import trio
 import epaxos
 from epaxos.bench.harness.cluster import LocalCluster
 from epaxos.testing.checkers.record import Outcome
-from epaxos.testing.history import History, Load
+from epaxos.testing.client_history import History, Load
 
 
 class Crowd:

@@ -15,7 +15,7 @@ from epaxos.bench.experiments.site import SiteOptions, run_site
 from epaxos.bench.harness import places
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
 from epaxos.bench.load.workload import YCSB, CellLoad
-from epaxos.bench.report.merge import comparison
+from epaxos.bench.report.site_files import comparison
 from epaxos.client import Client
 from epaxos.node.config import Config
 from epaxos.topology.files import parse

@@ -17,7 +17,7 @@ from epaxos.bench.harness.cluster import ClusterSpec, local_cluster
 from epaxos.bench.harness.wan import open_wan
 from epaxos.bench.load.resp import ErrorReply, RespConnection
 from epaxos.testing.checkers.record import Part
-from epaxos.testing.history import Action, Execute, History, read
+from epaxos.testing.client_history import Action, Execute, History, read
 from epaxos.topology import load
 from tests.conftest import WITHIN_S
 from tests.support.operator import Operator, until

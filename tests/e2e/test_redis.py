@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster, local_cluster
-from epaxos.kv.parse.table import TABLE, Shape
+from epaxos.kv.parse.command_table import TABLE, Shape
 from tests.conftest import WITHIN_S
 from tests.e2e.redis_compare import Comparison, run_corpus, run_differences, run_random, run_raw
 from tests.e2e.redis_corpus import DIFFERENCES, LOCKED, PASSWORD, RAW

@@ -25,9 +25,9 @@ from epaxos.kv.commands.transactions import WATCHER_BYTES, exec_command
 from epaxos.kv.keyspace import budget
 from epaxos.kv.keyspace.codes import Op
 from epaxos.kv.machine import Kv, PyKv
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.parse.commands import packed_bytes, plan
 from epaxos.kv.parse.items import Blocking, ParseLimits
-from epaxos.kv.parse.table import TABLE
 from epaxos.packing import pack_commands
 from tests.e2e.redis_corpus import conversations
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from epaxos.kv.lua.library import constants, library
 from epaxos.kv.lua.values import Table
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.scripting.calls import FUNCTIONS
 
 _PRELUDE: Final = """local out, a, b, c, s, list, map = {}, 1, 2, 3, 'ab', {4, 5}, {}

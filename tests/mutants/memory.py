@@ -151,7 +151,7 @@ _ROWS: Final = {
         engine.test_a_write_does_not_overtake_a_postponed_read_of_the_whole_state,
     ),
     "a-postponed-command-uses-its-number": (
-        ("engine.sessions.table", "session.executed = NumberSet(below + above)", "pass"),
+        ("engine.sessions.session_table", "session.executed = NumberSet(below + above)", "pass"),
         engine.test_a_postponed_command_keeps_its_number_in_a_session,
         False,
     ),
@@ -289,7 +289,7 @@ _ROWS: Final = {
         *("raft", 1),
     ),
     "a-dead-holder-counts": (
-        ("engine.snapshot.agreement", "min(self.held, self.copies.common())", "self.held"),
+        ("engine.snapshot.confirmation", "min(self.held, self.copies.common())", "self.held"),
         engine.test_a_full_replica_gets_a_new_majority_if_the_other_holder_is_down,
     ),
     "an-awaited-snapshot-is-replaced": (

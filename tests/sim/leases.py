@@ -22,7 +22,7 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.checkers.keyed import Observed, judge
 from epaxos.testing.checkers.kv_model import KvModel
 from epaxos.testing.checkers.record import Form, Part
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.simulated_node import Node
 from epaxos.topology import Matrix
 
 A, B, C = range(3)

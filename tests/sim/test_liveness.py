@@ -21,9 +21,9 @@ from epaxos.testing.invariants import ALL, OUTSIDE
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.damage import Damage
-from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.network import Network, size_bytes
+from epaxos.testing.sim.random_streams import Forks
 from epaxos.testing.sim.seeds import SeedResult, run_seed
 from epaxos.testing.tolerated import Tolerated
 

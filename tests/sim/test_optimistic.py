@@ -6,7 +6,7 @@ import pytest
 
 from epaxos.kv.keyspace.store import Store
 from epaxos.kv.machine import PyKv
-from epaxos.testing.sim.loads.watch import optimistic
+from epaxos.testing.sim.loads.optimistic import optimistic
 from epaxos.testing.sim.seeds import run_seed
 
 pytestmark = pytest.mark.slow

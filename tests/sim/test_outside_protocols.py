@@ -13,8 +13,8 @@ from epaxos.protocols import interface, kit
 from epaxos.protocols.interface import Duty
 from epaxos.protocols.registry import PROTOCOLS, chosen, drawn, installed, spec_of
 from epaxos.testing.byhand import ByHand, set_
+from epaxos.testing.sim.fault_groups import kinds_of
 from epaxos.testing.sim.seeds import run_seed, run_seeds
-from epaxos.testing.sim.stages import kinds_of
 from epaxos.topology import Matrix, bounds
 from epaxos.topology.planner import plan
 from tests.support.packages import PAGE, block, edited, mencius, offering

@@ -16,7 +16,7 @@ from epaxos.bench.experiments.compare import EXPERIMENT, CompareOptions, _all_sy
 from epaxos.bench.harness import places, virtual_cell
 from epaxos.bench.report import document
 from epaxos.bench.report.compare import by_site, curves, section
-from epaxos.bench.report.findings import Findings
+from epaxos.bench.report.conclusions import Findings
 from epaxos.cli import cli
 from epaxos.cli.commands.plan import plan as plan_command
 from epaxos.errors import ConfigError

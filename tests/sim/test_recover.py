@@ -16,7 +16,7 @@ from epaxos.command import HEADER
 from epaxos.engine.log.offsets import OFFSET_BITS, KeyReader
 from epaxos.errors import StorageError
 from epaxos.kv.machine import PyKv
-from epaxos.node.backup import recover, rerun
+from epaxos.node.backup import recover, survivor_engines
 from epaxos.node.backup.playback import apply
 from epaxos.node.backup.survivors import Survivor
 from epaxos.packing import unpack_commands
@@ -198,6 +198,6 @@ def test_disaster_recovery_from_half_of_the_voters_loses_writes_if_salvage_is_re
 
 
 def test_disaster_recovery_from_a_quorum_loses_writes_if_its_barrier_is_removed(monkeypatch):
-    monkeypatch.setattr(rerun.Rerun, "run", lambda self: 2 * len(self.voters) > self.configuration.n)
+    monkeypatch.setattr(survivor_engines.Rerun, "run", lambda self: 2 * len(self.voters) > self.configuration.n)
     with pytest.raises(AssertionError, match="lost"):
         disasters("epaxos", 100, [3])

@@ -22,9 +22,9 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.damage import Damage
 from epaxos.testing.sim.faults import KINDS, KINDS_MIN, draw
-from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
+from epaxos.testing.sim.random_streams import Forks
 from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, replay_with, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import shrink
 from epaxos.testing.sim.summary import Summary

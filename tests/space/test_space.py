@@ -15,7 +15,7 @@ from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.spool import BLOCK_BYTES
 from epaxos.node.health import heap
 from epaxos.node.health.memory_limit import MemoryLimit
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.runtime import system
 from epaxos.storage.interface import FreeSpace
 from epaxos.storage.wal_store import WalStore

@@ -12,7 +12,7 @@ import trio
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.node.config import Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from tests.conftest import WITHIN_S
 from tests.support.cluster import History
 

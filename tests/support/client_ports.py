@@ -17,7 +17,7 @@ from epaxos.errors import AddressUnavailable
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_store
 from epaxos.node.config import Address, Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.cluster import open_cluster
 from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.cluster import Cluster, set_world, until

@@ -16,7 +16,7 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.node.config import Address, Config
 from epaxos.node.config.limits import LimitsConfig
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.packing import unpack_commands
 from epaxos.testing.virtual.network import VirtualStream, Wire, stream_pair
 from tests.support.cluster import Cluster, cut_off, quiet, running

@@ -16,7 +16,7 @@ import trio
 
 from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.node.config import Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.security.tls import Tls
 from tests.support.certificates import context_of, secured
 from tests.support.fake_replica import FakeReplica

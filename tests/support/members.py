@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from epaxos.engine.snapshot.store import reset_records
+from epaxos.engine.snapshot.snapshots import reset_records
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.kit.operations.older import older_bootstrap
 from tests.support.cluster import Cluster, linked

@@ -20,7 +20,7 @@ SMALL = {
     "engine.snapshot.parts.PART_BYTES": (60, 300),
     "engine.snapshot.parts.MAX_PART_BYTES": (60, 300),
     "engine.snapshot.fetch.UNSYNCED_BYTES": (300, 2_000),
-    "engine.snapshot.store.DELETED_AT_ONCE": (1, 3),
+    "engine.snapshot.snapshots.DELETED_AT_ONCE": (1, 3),
     "engine.snapshot.write_pace.UNSYNCED_BYTES": (300, 2_000),
     "machines.spool.BLOCK_BYTES": (1, 900),
     "storage.crash_recovery.GROUP_BYTES": (1, 900),

@@ -27,9 +27,9 @@ unparse: Final = cache(ast.unparse)
 
 INPUT_FILES: Final = ("epaxos.node.backup", "epaxos.node.config", "epaxos.topology")
 REQUESTS: Final = (
-    "epaxos.node.membership.changes",
+    "epaxos.node.membership.steps",
     "epaxos.node.membership.lease_change",
-    "epaxos.node.membership.plan",
+    "epaxos.node.membership.change",
 )
 """Their errors go to the operator who asked for a change."""
 

@@ -26,7 +26,7 @@ from epaxos.cli import replica as cli
 from epaxos.net.loop import DRIVER
 from epaxos.node.config import Config
 from epaxos.node.membership.role import Joining
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.runtime.clock import WALL
 
 SECOND_US = 1_000_000

@@ -14,8 +14,8 @@ import click
 from epaxos.cli.options import config_option, json_option, set_option
 from epaxos.node.config import Address, Config
 from epaxos.node.config.security import TlsConfig
+from epaxos.runtime.terminal.columns import Column, render
 from epaxos.runtime.terminal.console import Commands, Console
-from epaxos.runtime.terminal.tables import Column, render
 
 if TYPE_CHECKING:
     from epaxos.node.security.authority import Authority

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
-from epaxos.node.membership.plan import TIMEOUT_S, Plan
+from epaxos.node.membership.change import TIMEOUT_S, Plan
 from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.runtime.terminal.amount import POSITIVE
 from epaxos.runtime.terminal.console import Commands, Console

@@ -9,7 +9,7 @@ from epaxos.cli.importing.redis_connection import Connection
 from epaxos.cli.restore_keys import NAMED_MAX
 from epaxos.client.link import encode
 from epaxos.kv.keyspace.store import NAMES
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.rebuild import Write
 from epaxos.kv.usage import overhead
 from epaxos.node.observe.health import Status

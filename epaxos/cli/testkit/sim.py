@@ -9,9 +9,9 @@ from typing import Final
 from epaxos.runtime.terminal.console import EXIT_FAILED, Console
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.from_seed import as_scenario
+from epaxos.testing.sim.fault_groups import kinds_of
 from epaxos.testing.sim.seeds import SEEDS_A_JOB, SeedResult, play_of, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import Shrunk, shrink
-from epaxos.testing.sim.stages import kinds_of
 from epaxos.testing.sim.summary import Summary
 from epaxos.testing.sim.world import Play
 

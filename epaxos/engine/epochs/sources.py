@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.peer_states import Peers
 from epaxos.ids import PeerId
 from epaxos.protocols.arrivals import Arrivals
 from epaxos.protocols.interface import NEVER

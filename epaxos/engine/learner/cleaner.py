@@ -4,7 +4,7 @@ An *epoch* is a period with one protocol and one set of voters, and a *Stop* is 
 batches are those that a learner has copied from a peer. An *SCC* is a group of commands that execute together, and SCCs
 are numbered in the order of their execution.
 
-`engine/eraser.py` calls the `Cleaner`, and sets its pace. An epoch's own record is deleted last, so that a restart
+`engine/compactor.py` calls the `Cleaner`, and sets its pace. An epoch's own record is deleted last, so that a restart
 still finds the epoch whose other records remain.
 """
 

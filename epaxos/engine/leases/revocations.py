@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from epaxos.command import ENTRY, HEADER, PACKED_HEADER, REVOKE_OP, Batch, is_revocation
 from epaxos.engine.epochs.lease_table import CAUSES
-from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.peer_states import Peers
 from epaxos.ids import Lane, PeerId
 from epaxos.quorums import MAX_REPLICAS
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.apply.applied_log import SCC_BITS
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.engine.output import Output
 from epaxos.engine.space import Space
 from epaxos.engine.submission import Limits

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.engine.log import pages
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.engine.log.pages import Mark, Pages
 from epaxos.ids import BatchNumber
 

@@ -5,7 +5,7 @@ may contain the reading of a clock. If both differ, the replicas give different 
 tells which of them is right.
 
 So each voter announces the sum of its results' checksums from one checkpoint to the next (`apply/results.py`). A
-replica is *in doubt* once its snapshot is disputed (`agreement.py`) by a voter whose sum has differed too. It stays so,
+replica is *in doubt* once its snapshot is disputed (`confirmation.py`) by a voter whose sum has differed too. It stays so,
 also after a restart, until a majority has its state, or an operator has reset the states that differ.
 
 A machine without `save` has no hash of its state. The sum over all its results stands in for that hash.
@@ -18,11 +18,11 @@ from typing import Final
 
 from epaxos.engine.apply.results import Results
 from epaxos.engine.epochs.history import EpochLog
-from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.snapshot.agreement import Agreement
-from epaxos.engine.snapshot.checks import Comparison
-from epaxos.engine.snapshot.copies import NUMBERS_MAX, SnapshotCopies
-from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.epochs.peer_states import Peers
+from epaxos.engine.snapshot.confirmation import Agreement
+from epaxos.engine.snapshot.confirmation_records import Comparison
+from epaxos.engine.snapshot.holders import NUMBERS_MAX, SnapshotCopies
+from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.messages import MAX_U64, Kept, Summed
 

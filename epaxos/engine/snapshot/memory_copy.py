@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from epaxos.engine.apply.applier import Applier
-from epaxos.engine.snapshot.store import Cutting, SnapshotManifest
+from epaxos.engine.snapshot.snapshots import Cutting, SnapshotManifest
 from epaxos.errors import Refused
 
 

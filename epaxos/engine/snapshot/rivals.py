@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.peer_states import Peers
 from epaxos.engine.epochs.sources import FASTER, Sources
 from epaxos.engine.snapshot.fetch import Requests, Transfer
 from epaxos.ids import PeerId

@@ -14,7 +14,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
-from epaxos.kv.keyspace.members import Members
+from epaxos.kv.keyspace.member_table import Members
 
 BLOCK: Final = 4096
 """The most members of a block."""

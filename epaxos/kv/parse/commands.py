@@ -15,9 +15,9 @@ from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.commands.operations import TYPED, pack_args
 from epaxos.kv.commands.registry import ALL, ONE
+from epaxos.kv.parse.command_table import TABLE, Shape, Spec
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.kv.parse.numkeys import on_keys
-from epaxos.kv.parse.table import TABLE, Shape, Spec
 
 # ------------------------------------------------------------------------------------------------------- error replies
 

@@ -17,7 +17,7 @@ from epaxos.kv.commands.operations import unpack_args
 from epaxos.kv.commands.within import confined
 from epaxos.kv.keyspace import access_rules
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.keyspace.events import OF_EVENT, OF_KEY
+from epaxos.kv.keyspace.key_events import OF_EVENT, OF_KEY
 from epaxos.kv.parse.commands import too_large
 from epaxos.kv.parse.items import Blocking, Item, Packed, ParseLimits, Refused
 from epaxos.node.config.security import PREFIX_BYTES_MAX, UserConfig

@@ -10,8 +10,8 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol as Interface
 
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.sessions.stamps import SessionId
-from epaxos.engine.sessions.table import Sessions
 from epaxos.errors import Rejected
 from epaxos.kv import replies
 from epaxos.kv.parse.items import Item, Local, Refused

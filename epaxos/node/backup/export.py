@@ -22,11 +22,11 @@ from epaxos.engine.snapshot.backups import (
     Pin,
     Unpin,
 )
-from epaxos.engine.snapshot.handover import first_offered
+from epaxos.engine.snapshot.history_offer import first_offered
 from epaxos.engine.snapshot.memory_copy import MemoryCopy
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome
-from epaxos.engine.snapshot.store import SnapshotManifest
+from epaxos.engine.snapshot.snapshots import SnapshotManifest
 from epaxos.engine.submission import UnthrottleSnapshot
 from epaxos.engine.turn import Input
 from epaxos.engine.views import AppliedView, Replies

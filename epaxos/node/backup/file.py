@@ -49,7 +49,7 @@ from epaxos.engine.apply.applied_log import SALVAGED, LoggedBatch
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.position import CheckpointPosition, is_checkpoint
 from epaxos.engine.log.pages import from_row, row_of
-from epaxos.engine.snapshot.store import SnapshotManifest
+from epaxos.engine.snapshot.snapshots import SnapshotManifest
 from epaxos.errors import ConfigError, ProtocolError, StorageError
 from epaxos.ids import Frontier
 from epaxos.packing import check_batch, count_commands

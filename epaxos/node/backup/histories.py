@@ -12,11 +12,11 @@ from contextlib import suppress
 
 from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.engine.log.fetched import Loss
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
 from epaxos.node.backup.file import Progress
-from epaxos.node.backup.rerun import Copy
+from epaxos.node.backup.survivor_engines import Copy
 from epaxos.node.backup.survivors import Survivor, blaming
 
 

@@ -1,6 +1,6 @@
 """Recovery: make a backup from the disks of stopped replicas.
 
-1. The protocol runs on copies (`rerun.py`). If a Barrier executes, no acknowledged write is lost or reordered.
+1. The protocol runs on copies (`survivor_engines.py`). If a Barrier executes, no acknowledged write is lost or reordered.
 2. The backup takes the newest intact snapshot, or none if the log is whole. Then it takes every batch
    that a survivor has executed after it. Executed sets are closed under conflicts, so appending one survivor's further
    batches to another's gives a valid order.
@@ -24,10 +24,10 @@ from epaxos.engine.apply.applied_log import SALVAGED, LoggedBatch
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration, stop_of
 from epaxos.engine.epochs.non_voter import Position
-from epaxos.engine.snapshot.checks import Comparison
+from epaxos.engine.snapshot.confirmation_records import Comparison
 from epaxos.engine.snapshot.parts import chunks_of
 from epaxos.engine.snapshot.retention import doubted_before
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG, RETAINS_ALL, Condition, SnapshotManifest, Snapshots
+from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG, RETAINS_ALL, Condition, SnapshotManifest, Snapshots
 from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.empty import EmptyMachine
@@ -35,7 +35,7 @@ from epaxos.node.backup.export import executed_batches
 from epaxos.node.backup.file import Backup, Draft, Manifest, Pipe, Progress, Standing, belongs, open_output, quiet
 from epaxos.node.backup.histories import Histories
 from epaxos.node.backup.playback import mixed_methods
-from epaxos.node.backup.rerun import Copy, Rerun
+from epaxos.node.backup.survivor_engines import Copy, Rerun
 from epaxos.node.backup.survivors import Survivor, blaming, open_survivors
 from epaxos.packing import count_commands
 from epaxos.protocols.interface import Evidence

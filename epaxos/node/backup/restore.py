@@ -34,11 +34,11 @@ from epaxos.engine.log import pages
 from epaxos.engine.log.fetched import HISTORY_PARTS
 from epaxos.engine.log.offsets import EXACT_CHECKPOINTS
 from epaxos.engine.log.pages import Mark
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.sessions.stamps import END_ALL, SKIPPED, SessionId, Stamp, stamped, stamps_of
-from epaxos.engine.sessions.table import Sessions
 from epaxos.engine.snapshot.install import seed_records
 from epaxos.engine.snapshot.parts import checksum, chunks_of, single_part
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG, Extent, SnapshotManifest, part_key
+from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG, Extent, SnapshotManifest, part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, Frontier, InstanceId, Lane, MemberId
 from epaxos.limits import INTERNAL_LIMITS

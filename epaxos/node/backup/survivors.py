@@ -11,7 +11,7 @@ from typing import NamedTuple
 from epaxos.engine.apply.results import value_or
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import stored_epochs
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG
+from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG
 from epaxos.errors import ConfigError, StorageError
 from epaxos.node.backup.combined import CombinedRecords
 from epaxos.node.peers.hello import disks_of

@@ -22,7 +22,7 @@ import trio
 from outcome import Value
 
 from epaxos.command import READ, SESSION_OP, Command, has_one_key
-from epaxos.engine.sessions.table import Outcome
+from epaxos.engine.sessions.session_table import Outcome
 from epaxos.engine.submission import SubmitCoalesced, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.node.config import Config

@@ -13,8 +13,8 @@ import trio
 
 from epaxos.command import Command, stands_alone
 from epaxos.engine.leases.leased_keys import keyed_entries
+from epaxos.engine.sessions.session_table import Outcome, Sessions
 from epaxos.engine.sessions.stamps import SessionId
-from epaxos.engine.sessions.table import Outcome, Sessions
 from epaxos.engine.snapshot import requests
 from epaxos.engine.submission import Cancel, KeepResult, StaleRead, Submit, SubmitSingly, Waiter
 from epaxos.errors import Rejected, Unknown

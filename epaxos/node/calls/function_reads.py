@@ -1,4 +1,4 @@
-"""Submits the reads whose query is a function. `machines/functions.py` says how the function reaches the machine."""
+"""Submits the reads whose query is a function. `machines/read_functions.py` says how the function reaches the machine."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from functools import partial
 from typing import Final
 
 from epaxos.errors import Rejected, Unknown
-from epaxos.machines.functions import FunctionRead
 from epaxos.machines.interface import PlainLog
 from epaxos.machines.opaque import function_query
+from epaxos.machines.read_functions import FunctionRead
 from epaxos.node.calls.dispatcher import Dispatcher
 from epaxos.node.calls.retries import Retries, check_seconds
 from epaxos.node.driver import Driver

@@ -11,8 +11,8 @@ from typing import Final
 import trio
 
 from epaxos.command import Command
+from epaxos.engine.sessions.session_table import Outcome
 from epaxos.engine.sessions.stamps import WINDOW, Applied, Stamp, stamped
-from epaxos.engine.sessions.table import Outcome
 from epaxos.errors import EpaxosError, Incomplete, Rejected, Unknown
 from epaxos.machines.opaque import outcomes_of
 from epaxos.node.calls.abandoned import AbandonedSessions

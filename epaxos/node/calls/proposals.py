@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 import trio
 
 from epaxos.command import Command
-from epaxos.engine.sessions.table import Outcome
+from epaxos.engine.sessions.session_table import Outcome
 from epaxos.errors import Rejected, Unknown
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.packing import pack_commands

@@ -14,7 +14,7 @@ import trio
 from epaxos.command import Command
 from epaxos.engine.apply.session_expiry import ENDS_MAX
 from epaxos.engine.sessions.stamps import WINDOW, Applied, Ended, SessionId, pack_end, pack_open
-from epaxos.engine.snapshot.store import NoState
+from epaxos.engine.snapshot.snapshots import NoState
 from epaxos.errors import TRANSIENT, Rejected, Unknown
 from epaxos.ids import MemberId
 from epaxos.machines.opaque import result_of

@@ -1,6 +1,6 @@
 """What a replica knows of itself and the other voters while they run different code.
 
-`other_code.py` decides by these facts how long to wait for a snapshot. `stages.py` and `switch.py` use them too.
+`other_code.py` decides by these facts how long to wait for a snapshot. `snapshots.py` and `switch.py` use them too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs `stages.py` and `switch.py` at a replica: gives them the facts, and carries out what they ask for."""
+"""Runs `snapshots.py` and `switch.py` at a replica: gives them the facts, and carries out what they ask for."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from epaxos.ids import PeerId
 from epaxos.machines.in_force import RELEASES_SINCE, InForce, ReleasedMachine
 from epaxos.node.deploys import switch
 from epaxos.node.deploys.facts import Facts, facts_of, lacks_holders
-from epaxos.node.deploys.relay import Relay
-from epaxos.node.deploys.stages import Ask, Deploy, Stage
+from epaxos.node.deploys.forwarding import Relay
+from epaxos.node.deploys.snapshots import Ask, Deploy, Stage
 from epaxos.node.driver import Driver
 from epaxos.node.replica import Replica
 from epaxos.node.stop import is_closing

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final
 
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, CUT, ExecutedLog, scc_key
-from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.errors import EpaxosError, StorageError
 from epaxos.machines.interface import BatchMachine, PlainLog, StandIn, StateMachine
 from epaxos.node.peers.rollback_check import RollbackCheck

@@ -20,7 +20,7 @@ from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.machines.interface import SNAPSHOT_VERSIONS, StandIn, VersionedMachine
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.machines.rerun import VARIABLE
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.rollback_check import RollbackCheck
 from epaxos.node.peers.roster import Peer
 from epaxos.runtime.clock import next_tick, now_us

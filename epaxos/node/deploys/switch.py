@@ -1,6 +1,6 @@
 """When the release in force is switched. These functions are pure: `handover.py` gives them facts, and acts for them.
 
-1. A voter with another release than the one in force *only votes*, and sends its calls on (`relay.py`).
+1. A voter with another release than the one in force *only votes*, and sends its calls on (`forwarding.py`).
 2. Once a majority of the voters runs one other release, the old one is *closed* in the log.
 3. The new one opens when a majority holds a snapshot from after that. So the log after that snapshot has the calls of
    one release only. The voters that have only voted fetch it.

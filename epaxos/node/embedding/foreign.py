@@ -13,7 +13,7 @@ from typing import Any, Concatenate, Protocol as Interface, Self, cast, overload
 
 from epaxos.engine.sessions.stamps import NumberUsed
 from epaxos.errors import Refused, Rejected, Unknown
-from epaxos.machines.functions import FunctionRead
+from epaxos.machines.read_functions import FunctionRead
 from epaxos.node.calls.session import Session, outcome_of_rejected
 from epaxos.node.consumer import SyncLogReader
 from epaxos.node.replica import Replica

@@ -22,15 +22,15 @@ from epaxos.net.tcp import Network
 from epaxos.node.config import Config
 from epaxos.node.config.reload import LiveConfig
 from epaxos.node.embedding.admin_port import serve_admin
-from epaxos.node.embedding.context import Opening
+from epaxos.node.embedding.context_manager import Opening
 from epaxos.node.embedding.foreign import SyncReplica, asyncio_replica
-from epaxos.node.embedding.kinds import is_replicated
 from epaxos.node.embedding.object_port import ObjectPort, ServedMachine
 from epaxos.node.embedding.plain_log_port import PlainLogPort
+from epaxos.node.embedding.recognition import is_replicated
 from epaxos.node.incarnation import Setup
 from epaxos.node.membership.role import Joining
 from epaxos.node.node import Machine, Node
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.observe.logging_bridge import LoggingLog
 from epaxos.node.ports import doorman
 from epaxos.node.replica import Replica

@@ -21,7 +21,7 @@ from epaxos.engine.core import Engine
 from epaxos.ids import PeerId
 from epaxos.machines.interface import MEASURED_BYTES
 from epaxos.node.health import heap
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 
 DEFAULT_SHARE: Final = 2 / 3
 """The default limit, as a share of the memory that the system allows. The rest is for snapshots, replies and writes in

@@ -13,14 +13,14 @@ import trio
 
 from epaxos.engine.core import Engine
 from epaxos.engine.snapshot.formats import advice_if_mixed, are_mixed
-from epaxos.engine.snapshot.store import UNDO
+from epaxos.engine.snapshot.snapshots import UNDO
 from epaxos.engine.submission import Submit
 from epaxos.machines.interface import OtherCode
 from epaxos.node.config import Config
 from epaxos.node.health.own_commands import OwnCommands
 from epaxos.node.membership.role import Membership
 from epaxos.node.observe.health import AWAITS_CODE, NO_MAJORITY, NO_QUORUM, TOO_FAR
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
 from epaxos.runtime.clock import now_us

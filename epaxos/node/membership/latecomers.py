@@ -19,10 +19,10 @@ import trio
 
 from epaxos.engine.preflight import WAIT_S
 from epaxos.errors import EpaxosError
-from epaxos.node.membership.changes import Changes, Job
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership.change import Plan
 from epaxos.node.membership.role import Membership
-from epaxos.node.observe.log import Log
+from epaxos.node.membership.steps import Changes, Job
+from epaxos.node.observe.logger import Log
 
 LOOK_S: Final = 1.0
 """The interval at which the voter of lane 0 looks for latecomers. Later lanes look less often, so they seldom race."""

@@ -16,10 +16,10 @@ import trio
 from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome
 from epaxos.engine.turn import Input
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
-from epaxos.node.membership.changes import Changes, Job
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership.change import Plan
 from epaxos.node.membership.role import Membership
-from epaxos.node.observe.log import Log
+from epaxos.node.membership.steps import Changes, Job
+from epaxos.node.observe.logger import Log
 from epaxos.node.observe.progress import Progress
 
 STEP_S: Final = 0.05

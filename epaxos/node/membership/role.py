@@ -23,7 +23,7 @@ from epaxos.ids import PeerId
 from epaxos.node.membership.lease_change import describe_leases
 from epaxos.node.membership.settings import SharedSettings
 from epaxos.node.observe.health import RESTORING
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.report import Report
 from epaxos.node.peers.rollback_check import RollbackCheck
 from epaxos.node.peers.roster import NOBODY, Peer

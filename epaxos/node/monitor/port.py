@@ -8,7 +8,7 @@ from contextlib import ExitStack, asynccontextmanager
 from epaxos.net.tcp import listen_on
 from epaxos.node.config import Address
 from epaxos.node.monitor.subject import Subject
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 
 
 @asynccontextmanager

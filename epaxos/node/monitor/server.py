@@ -18,9 +18,9 @@ from typing import Final
 import h11
 import trio
 
-from epaxos.node.monitor.pages import Page, Pages
 from epaxos.node.monitor.subject import CONNECTIONS_MAX, Subject
-from epaxos.node.observe.log import Log
+from epaxos.node.monitor.web_pages import Page, Pages
+from epaxos.node.observe.logger import Log
 from epaxos.runtime import threads
 
 REQUEST_BYTES_MAX: Final = 1 << 14

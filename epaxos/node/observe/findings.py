@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from epaxos.errors import StorageError
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.storage.damage import CorruptKey, SpoiledRecord
 from epaxos.storage.identity import LOST
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from epaxos.node.observe.levels import level_of
-from epaxos.node.observe.log import Log, event_text
+from epaxos.node.observe.logger import Log, event_text
 from epaxos.node.observe.outlet import GRACE_S
 from epaxos.runtime import threads
 

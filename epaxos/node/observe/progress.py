@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.protocols.interface import LogView
 
 SAY_S: Final = 2.0

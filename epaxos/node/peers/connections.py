@@ -2,7 +2,7 @@
 
 `links.py` creates an `Outbound` for each connection that this replica dials, and an `Inbound` for each that it accepts.
 Protocol messages travel only from the dialing end to the accepting end, and only pongs come back, with the copies
-of a lossy link (`copies.py`). Both classes are endpoints (`net/endpoint.py`): they handle bytes, and do no I/O.
+of a lossy link (`duplicates.py`). Both classes are endpoints (`net/endpoint.py`): they handle bytes, and do no I/O.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from epaxos.net.frames import (
 from epaxos.net.inbox import Inbox
 from epaxos.net.outbox import Outbox
 from epaxos.node.peers.cluster_version import ClusterVersion
-from epaxos.node.peers.copies import BUDGET_BYTES, Copier, Merger
+from epaxos.node.peers.duplicates import BUDGET_BYTES, Copier, Merger
 from epaxos.node.peers.polls import PollFrame
 from epaxos.node.peers.report import Report
 from epaxos.node.peers.roster import Meters, Peer, Roster

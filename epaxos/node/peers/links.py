@@ -45,7 +45,7 @@ from epaxos.net.frames import (
 from epaxos.net.inbox import Inbox
 from epaxos.node.config import Address
 from epaxos.node.observe.health import TOO_FAR
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.bootstrap import NOT_YET
 from epaxos.node.peers.cluster_version import why_too_old
 from epaxos.node.peers.connections import Heartbeat, Inbound, Outbound

@@ -75,7 +75,7 @@ class Report(NamedTuple):
     expected: tuple[str, ...] = ()
     """Until the switch to that version: the disk ids of the replicas that are linked to this voter, or may be soon."""
     host: tuple[str, ...] = ()
-    """`name=checksum` for traits of the sender's host (`hosts.py`)."""
+    """`name=checksum` for traits of the sender's host (`host_check.py`)."""
     protocols: tuple[str, ...] = ()
     """The protocols that the sender has from packages, besides the built-in ones."""
     rtt_us: int = 0

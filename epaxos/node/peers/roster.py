@@ -25,7 +25,7 @@ from epaxos.ids import MemberId, PeerId, usual_peer_id
 from epaxos.net.frames import RELAYED, REPORT, Control, encode_control, encode_link_frame, with_checksum
 from epaxos.net.outbox import Outbox
 from epaxos.node.config import Address, Config
-from epaxos.node.peers.copies import OtherConnection
+from epaxos.node.peers.duplicates import OtherConnection
 from epaxos.node.peers.hello import Hello, disks_of, joined_key
 from epaxos.node.peers.report import Report
 from epaxos.quorums import quorums
@@ -129,7 +129,7 @@ class Peer:
             self.outbox.put(now_us(), b"".join(map(with_checksum, frames)), always=True)
 
     def send_relayed(self, data: bytes) -> None:
-        """Queue a call or a reply of `node/deploys/relay.py`. Like a message, it is lost if the outbox is full."""
+        """Queue a call or a reply of `node/deploys/forwarding.py`. Like a message, it is lost if the outbox is full."""
         self.outbox.put(now_us(), with_checksum(encode_link_frame(RELAYED, data)))
 
     def meet(self, incarnation: int) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.errors import EpaxosError, Refused
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership.change import Plan
 
 OK: Final = b"+OK\r\n"
 

@@ -10,7 +10,7 @@ from typing import Final
 from epaxos.errors import ConfigError
 from epaxos.node.config import Config
 from epaxos.node.monitor.subject import CONNECTIONS_MAX
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.links import MAX_STRANGERS
 from epaxos.runtime import system
 

@@ -13,7 +13,7 @@ import trio
 from epaxos.errors import ConfigError
 from epaxos.net.tcp import is_loopback
 from epaxos.node.config import Address, Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 
 _HOW_TO_CLOSE: Final = 'as the manual shows in "Close a running cluster"'
 

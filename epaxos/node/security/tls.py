@@ -17,10 +17,10 @@ from epaxos.errors import ConfigError
 from epaxos.net.encrypted import UNTRUSTED, TlsStream
 from epaxos.net.endpoint import READ_BYTES, reason, remote_address
 from epaxos.node.config import Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.security import handshake
 from epaxos.node.security.certificates import Certificates, Loaded, Verified, certificates_of
-from epaxos.node.security.refusals import Refusals
+from epaxos.node.security.refusal_log import Refusals
 from epaxos.runtime.clock import next_tick
 from epaxos.runtime.signal import Signal
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Final
 
 from epaxos.node.config.security import DEFAULT_USER, Secret, UserConfig
-from epaxos.node.observe.log import Log
-from epaxos.node.security.refusals import Refusals
+from epaxos.node.observe.logger import Log
+from epaxos.node.security.refusal_log import Refusals
 
 _OPEN: Final = frozenset({b"help", b"status", b"metrics", b"session", b"call", b"stale", b"unordered"})
 _ANONYMOUS: Final = UserConfig(name=DEFAULT_USER, role="admin", password=Secret())

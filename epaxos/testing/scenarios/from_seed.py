@@ -21,8 +21,8 @@ from epaxos.testing.scenarios.replay import Replay, Script
 from epaxos.testing.scenarios.writing import write_scenario
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.event_trace import EventTrace
-from epaxos.testing.sim.forks import Forks
 from epaxos.testing.sim.hooks import WorkloadHooks
+from epaxos.testing.sim.random_streams import Forks
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.shrinking import Shrunk
 from epaxos.testing.sim.world import KV, Play

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.snapshot.snapshots import part_key
 from epaxos.engine.submission import Scrubbed
 from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId

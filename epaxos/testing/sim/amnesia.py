@@ -13,9 +13,9 @@ from epaxos.ids import MAX_SLOT
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.messages import Commit, Recover
 from epaxos.testing.checkers.record import Form, Incarnation
-from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients, Commands
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, pick
+from epaxos.testing.sim.simulated_node import Node
 
 DOWN_US: Final = 1_000
 """The time for which a replica stays down."""

@@ -12,8 +12,8 @@ from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.registry import all_messages
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.simulated_node import Node
 
 INJECTIONS_MAX: Final = 2
 """The most deaths of a run after messages or events of one type, so that the run makes progress."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epaxos.engine.submission import Limits
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.simulated_node import Node
 
 
 class WorkloadHooks:

@@ -15,7 +15,7 @@ from typing import Final
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.testing.sim.faults import REORDERING, Swarm
-from epaxos.testing.sim.forks import chance
+from epaxos.testing.sim.random_streams import chance
 
 THROTTLE: Final = 10
 """How many times slower a throttled link sends."""

@@ -19,9 +19,9 @@ from epaxos.testing.checkers.record import Outcome, Violation, as_violation
 from epaxos.testing.invariants.common.duties import duties_behind
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.event_trace import EventTrace
+from epaxos.testing.sim.fault_groups import names_of
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
-from epaxos.testing.sim.stages import names_of
 from epaxos.testing.sim.trace import Sink, Trace
 from epaxos.testing.sim.workers import as_ready
 from epaxos.testing.sim.world import KV, Play, World

@@ -13,7 +13,7 @@ from epaxos.testing.checkers.record import Call
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.loads.workload import Clients, Errand
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.simulated_node import Node
 
 SILENCES: Final = (faults.FREEZE, faults.HUNG_DISK, faults.LARGE_STATE)
 

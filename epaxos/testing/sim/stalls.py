@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from epaxos.testing.checkers.record import Call, Incarnation
-from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.loads.workload import Clients
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, log_between, pick
+from epaxos.testing.sim.simulated_node import Node
 
 HOPS: Final = 8
 """The shortest stall, in one-way delays. The peers need four of them to decide a write."""

@@ -16,7 +16,7 @@ from epaxos.errors import EpaxosError
 from epaxos.machines.interface import BatchMachine, StateMachine
 from epaxos.node.config import Address, Config, ReplicaConfig
 from epaxos.node.embedding.opening import open_replica
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.replica import Replica
 from epaxos.runtime.clock import WALL, now_us
 from epaxos.testing.virtual.disk import VirtualDisk

@@ -14,7 +14,7 @@ import trio.testing
 
 from epaxos.client import Client, ResponseError, encode
 from epaxos.errors import ConfigError, ProtocolError, Rejected, Unknown
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.server.gateway import Gateway
 from epaxos.node.config import Address, Config
 from epaxos.node.config.limits import LimitsConfig

@@ -8,7 +8,7 @@ import trio
 
 import epaxos
 from epaxos.cli import do, status
-from epaxos.client import names
+from epaxos.client import resolver
 from epaxos.net import tcp
 from epaxos.node.config import Address
 from tests.support.client_ports import Ports, serving
@@ -46,28 +46,28 @@ async def test_client_and_commands_connect_despite_slow_lookups(autojump_clock, 
             monkeypatch.setattr(module, "Client", epaxos.Client)
         async with epaxos.Client(config) as kv:
             assert await kv.incr("n") == 1
-        await trio.sleep(names.CACHED_S)
+        await trio.sleep(resolver.CACHED_S)
         assert "error" not in (await status.gather(config, "CA"))[0]
-        await trio.sleep(names.CACHED_S)
+        await trio.sleep(resolver.CACHED_S)
         assert await do._ask(config, ("INCR", "n"), 30) == 2
 
 
-@pytest.mark.parametrize(("delay_s", "wait_s"), [(0.1, 0), (5, names.CACHED_S)])
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(0.1, 0), (5, resolver.CACHED_S)])
 async def test_resolve_follows_a_changed_address(autojump_clock, monkeypatch, delay_s, wait_s):
     zone = Zone(monkeypatch, delay_s)
     zone.hosts.clear()
     with pytest.raises(socket.gaierror):
-        await names.resolve(NAME)
+        await resolver.resolve(NAME)
     for host in ("127.0.0.2", "127.0.0.3"):
         zone.hosts[NAME.host] = host
-        assert await names.resolve(NAME) == [host]
+        assert await resolver.resolve(NAME) == [host]
         await trio.sleep(wait_s)
 
 
 async def test_prefetch_does_not_wait_for_a_lost_region(autojump_clock, monkeypatch):
     Zone(monkeypatch, 0.1)
     with trio.fail_after(1):
-        await names.prefetch([Address("lost.test", 1), NAME])
+        await resolver.prefetch([Address("lost.test", 1), NAME])
 
 
 @pytest.mark.parametrize(("hosts", "lost"), [("own va ir", []), ("127.0.0.1 va ir", []), ("own va lost", ["IR"])])

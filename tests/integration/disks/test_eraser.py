@@ -2,7 +2,7 @@
 
 import pytest
 
-from epaxos.engine.eraser import LOGGED_BYTES, STEP_US
+from epaxos.engine.compactor import LOGGED_BYTES, STEP_US
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing.byhand import ByHand, append

@@ -14,7 +14,7 @@ import epaxos
 from epaxos import cli
 from epaxos.bench.harness.ports import free_ports
 from epaxos.command import Entry
-from epaxos.engine.snapshot.store import part_key
+from epaxos.engine.snapshot.snapshots import part_key
 from epaxos.kv.machine import Kv
 from epaxos.node.config import Config
 from epaxos.packing import pack_commands

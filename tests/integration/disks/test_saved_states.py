@@ -16,7 +16,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.node.config import Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.network import VirtualNetwork
 from tests.order import draw_order_from
 from tests.support.backups import PATIENT, without_threads

@@ -11,7 +11,7 @@ import epaxos
 from epaxos.engine.apply import applied_log
 from epaxos.engine.batching.pressure import Pressure
 from epaxos.engine.log import key_index
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.limits import INTERNAL_LIMITS
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.health import heap

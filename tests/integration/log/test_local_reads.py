@@ -15,8 +15,8 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.cli import status as status_command
+from epaxos.node.membership.change import Plan
 from epaxos.node.membership.lease_change import LeaseChange
-from epaxos.node.membership.plan import Plan
 from epaxos.node.observe.health import Health
 from epaxos.node.ports import admin
 from epaxos.node.security.users import needs_admin

@@ -10,7 +10,7 @@ from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END
 from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.log.merge import Merge
 from epaxos.engine.snapshot import merger, transfer
-from epaxos.engine.snapshot.store import is_history
+from epaxos.engine.snapshot.snapshots import is_history
 from epaxos.machines.interface import PlainLog
 from epaxos.node.backup.file import open_backup
 from epaxos.testing import cluster as open_test_cluster

@@ -12,7 +12,7 @@ from epaxos import cli
 from epaxos.engine.apply import applied_log
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.retention import DOUBTED
-from epaxos.engine.snapshot.store import part_key, reset_records
+from epaxos.engine.snapshot.snapshots import part_key, reset_records
 from epaxos.engine.submission import Damaged
 from epaxos.machines.interface import PlainLog
 from epaxos.node.backup.file import open_backup, verify

@@ -7,7 +7,7 @@ import trio
 
 import epaxos
 from epaxos.engine.log.fetched import Loss
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.engine.snapshot.backups import Backups
 from epaxos.engine.space import Space
 from epaxos.testing import cluster as open_test_cluster

@@ -9,8 +9,8 @@ import trio
 import epaxos
 from epaxos.engine.learner.serve import PullServer
 from epaxos.engine.log import stored_index
-from epaxos.engine.log.history import History
 from epaxos.engine.log.indexer import INDEXED_SINCE
+from epaxos.engine.log.log_history import History
 from epaxos.engine.log.stored_index import INDEX
 from epaxos.engine.submission import EVERYTHING, Damaged
 from epaxos.storage.records import corrupt_record_error

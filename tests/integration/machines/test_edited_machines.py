@@ -169,7 +169,7 @@ async def test_crash_and_edit_cost_one_fetch_while_the_peers_write_on(autojump_c
 
 async def test_directory_that_the_last_release_can_open_has_no_record(autojump_clock, cluster_text, monkeypatch):
     """That release would not renew it, so it would refuse the code that has run the log since."""
-    for module in "node.parts", "testing.virtual.disk":
+    for module in "node.assembly", "testing.virtual.disk":
         monkeypatch.setattr(f"epaxos.{module}.SCHEMA_VERSION", RECORDED_SINCE - 1)
     async with running(small(cluster_text(1)), Bank) as cluster:
         monkeypatch.undo()

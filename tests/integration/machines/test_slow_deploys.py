@@ -11,11 +11,11 @@ import trio
 
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.snapshot import write_pace
-from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.errors import Rejected
 from epaxos.messages import MAX_PART_BYTES
 from epaxos.node.calls import retries
-from epaxos.node.deploys import stages
+from epaxos.node.deploys import snapshots
 from epaxos.node.deploys.facts import FETCH_S, RECONNECT_S, facts_of
 from epaxos.node.deploys.switch import Due
 from epaxos.testing.virtual.disk import VirtualDisk
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("incompressible")]
 PARTS = 8
 CHECKPOINTS_MAX = 30
 """A case has up to seven stops and switches, and each needs a few. Replicas that chase each other's take more."""
-SLOW_S = {"snapshot": 1.6 * stages.STALL_S, "fetch": 1.2 * FETCH_S, "load": 1.5 * RECONNECT_S}
+SLOW_S = {"snapshot": 1.6 * snapshots.STALL_S, "fetch": 1.2 * FETCH_S, "load": 1.5 * RECONNECT_S}
 """Each takes longer than the wait that could be mistaken for its end."""
 
 
@@ -192,8 +192,8 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
     """The disk of the replica syncs in each second of its own snapshot, and then no more."""
     async with open_shop() as sites:
         before = facts_of(sites.replica("CA").dispatcher.driver)._replace(now_s=0, checkpoint=7, newest=7, held=7)
-    for own_s, slowness in product((1, 2 * stages.STALL_S, 600), (0.5, 1, 2, 1000)):
-        deploy = stages.Deploy()
+    for own_s, slowness in product((1, 2 * snapshots.STALL_S, 600), (0.5, 1, 2, 1000)):
+        deploy = snapshots.Deploy()
         deploy.stop(before)
         deploy.step(before._replace(is_saved=False), Due())
         deploy.answered(True)
@@ -201,9 +201,9 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
             is_writing, is_held = now_s < own_s, now_s >= max(own_s, slowness * own_s)
             facts = before._replace(now_s=now_s, durable=before.durable + min(now_s, own_s), is_writing=is_writing)
             deploy.step(facts._replace(checkpoint=8, newest=8 - is_writing, held=7 + is_held, is_saved=True), Due())
-            if deploy.stage is stages.Stage.STOPPED:
+            if deploy.stage is snapshots.Stage.STOPPED:
                 break
-        assert is_held == (slowness <= 2) and now_s <= 2 * own_s + stages.STALL_S, (own_s, slowness)
+        assert is_held == (slowness <= 2) and now_s <= 2 * own_s + snapshots.STALL_S, (own_s, slowness)
 
 
 async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_written(autojump_clock):
@@ -213,12 +213,12 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
         )
     quiet = (each._replace(report=each.report._replace(may_call=False)) for each in facts.others)
     facts = facts._replace(others=tuple(quiet))
-    deploy = stages.Deploy()
+    deploy = snapshots.Deploy()
     deploy.stop(facts)
     for _ in "barrier", "checkpoint":
         deploy.step(facts._replace(is_saved=False), Due())
         deploy.answered(True)
     deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True, is_saved=True), Due())
-    assert deploy.stage is stages.Stage.SAVING
+    assert deploy.stage is snapshots.Stage.SAVING
     deploy.step(facts._replace(checkpoint=9, newest=9, held=8, is_saved=True), Due())
-    assert deploy.stage is stages.Stage.STOPPED
+    assert deploy.stage is snapshots.Stage.STOPPED

@@ -100,7 +100,7 @@ async def test_replace_moves_a_site_that_was_just_promoted(autojump_clock, clust
 
 
 async def test_replace_needs_a_learner_long_after_the_promotion(autojump_clock, cluster_text, monkeypatch):
-    monkeypatch.setattr("epaxos.node.membership.changes.PROMOTED_S", 2)
+    monkeypatch.setattr("epaxos.node.membership.steps.PROMOTED_S", 2)
     async with open_cluster(small(cluster_text(3)), History) as cluster:
         await start_and_change(cluster, "CA", "VA")
         await cluster.start("IR")

@@ -13,8 +13,8 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.engine.submission import NO_CLIENT, Change
-from epaxos.node.membership import changes
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership import steps
+from epaxos.node.membership.change import Plan
 from epaxos.node.peers import rollback_check, roster
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.runtime.clock import now_us
@@ -124,7 +124,7 @@ async def test_a_learner_that_calls_at_the_last_moment_has_time_to_be_called_bac
     autojump_clock: MockClock, cluster: Cluster
 ) -> None:
     async def join_late() -> None:
-        await trio.sleep(changes.START_S - 2)
+        await trio.sleep(steps.START_S - 2)
         join(cluster, "OR")
         address = cluster.network.addresses.popitem()  # so it can call, but not be called
         await trio.sleep(4)
@@ -226,7 +226,7 @@ async def test_a_change_ends_with_the_command_that_asked_for_it(
     jobs = cluster.replicas["CA"].changes
     jobs.start("token", Plan(add=("OR",)), 600)
     assert jobs.poll("token", cancel=cancel)["state"] == "waiting"
-    await trio.sleep(0 if cancel else changes.LEASE_S)
+    await trio.sleep(0 if cancel else steps.LEASE_S)
     join(cluster, "OR")
     await trio.sleep(5)
     assert "has ended. Nothing was changed" in jobs.poll("token")["text"]
@@ -413,7 +413,7 @@ async def test_a_change_that_begins_while_its_learner_loads_waits_for_it(
     await until(lambda: ca.members()["absent_learners"] == ["OR"])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: ca.add_members("OR", progress=lines.append))
-        await trio.sleep(3 * changes.START_S)
+        await trio.sleep(3 * steps.START_S)
         cluster.launch("OR", join=True)
     assert any("it loads its snapshot" in line for line in lines)
     assert named(cluster, "CA") == "CA VA IR OR" and ca.members()["absent_learners"] == []

@@ -15,7 +15,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.node.membership.plan import UNDECIDED
+from epaxos.node.membership.change import UNDECIDED
 from tests.order import draw_order_from
 from tests.support.cluster import Outcomes, at_step, small, until
 from tests.support.members import join, named, start_early

@@ -18,7 +18,7 @@ from trio.testing import MockClock
 
 from epaxos.net.encrypted import RECORD_BYTES, TlsStream
 from epaxos.node.config.security import TlsConfig
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.security import chains
 from epaxos.node.security.certificates import certificates_of, load
 from epaxos.node.security.tls import LOOK_EVERY_S, REVOKE_AFTER_S, Tls

@@ -86,7 +86,7 @@ async def test_a_replica_without_zstd_joins_with_plain_links(
     async with unstarted(make_config(3)) as cluster:
         await cluster.start()
         await cluster.stop(lacking)
-        monkeypatch.setattr("epaxos.node.parts.HAS_ZSTD", False)
+        monkeypatch.setattr("epaxos.node.assembly.HAS_ZSTD", False)
         await cluster.start(lacking)
         assert [name for name, share in (await shares_sent(cluster)).items() if share < 1] == compressed
 

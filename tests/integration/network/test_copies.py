@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from epaxos.net.frames import Copy
 from epaxos.node.config.security import Secret
 from epaxos.node.peers.connections import PING_EVERY_US
-from epaxos.node.peers.copies import BUDGET_BYTES, Merger
+from epaxos.node.peers.duplicates import BUDGET_BYTES, Merger
 from epaxos.runtime import system
 from epaxos.testing.virtual import network
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster

@@ -15,7 +15,7 @@ import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.net import tcp
 from epaxos.node.config import Address
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import WITHIN_S
 from tests.support.cluster import History

@@ -16,7 +16,7 @@ from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
 from epaxos.net.tcp import Eager, TcpNetwork, listen_on, reserve
 from epaxos.node.config import Address, Config
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.runtime.terminal.console import EXIT_FAILED, exit_code
 
 pytestmark = pytest.mark.trio

@@ -30,7 +30,7 @@ from epaxos.node.config import Address, Config
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.config.security import TlsConfig
 from epaxos.node.observe.health import Health
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.connections import Outbound
 from epaxos.node.security import handshake
 from epaxos.node.security.authority import Authority

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.node.peers import hosts
+from epaxos.node.peers import host_check
 from epaxos.objects.machine import ObjectMachine
 from epaxos.sqlite.caller import LOOK_S
 from tests.support.cluster import History, running, until
@@ -27,8 +27,10 @@ class Ranking(epaxos.Replicated):
 
 @pytest.fixture
 def another_libm_at_ir(monkeypatch):
-    real, numbers = hosts.checksum, iter([1, 1, 2])
-    monkeypatch.setattr(hosts, "checksum", lambda trait: next(numbers) if trait is hosts.Trait.LIBM else real(trait))
+    real, numbers = host_check.checksum, iter([1, 1, 2])
+    monkeypatch.setattr(
+        host_check, "checksum", lambda trait: next(numbers) if trait is host_check.Trait.LIBM else real(trait)
+    )
 
 
 @pytest.mark.parametrize("machine", [Powers, partial(ObjectMachine, Ranking)])

@@ -20,11 +20,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from epaxos import Config, ConfigError, EpaxosError, Replica, VersionedMachine, open_replica
 from epaxos.node.embedding.foreign import SyncReplica
 from epaxos.node.embedding.opening import PlainLog
-from epaxos.node.monitor import pages, server
+from epaxos.node.monitor import server, web_pages
 from epaxos.node.monitor.public import HIDDEN
 from epaxos.node.monitor.subject import CONNECTIONS_MAX
 from epaxos.node.observe.health import AWAITS_CODE
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from tests.conftest import WITHIN_S
 
 ALONE = 'cluster = "test"\n[[replica]]\nname = "CA"\npeer = "127.0.0.1:0"\nclient = "127.0.0.1:0"\n'
@@ -64,7 +64,7 @@ class Site:
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "ANSWER_S", WITHIN_S)
+    monkeypatch.setattr(web_pages, "ANSWER_S", WITHIN_S)
     monkeypatch.setattr(server, "REQUEST_S", WITHIN_S)
 
 
@@ -178,7 +178,7 @@ def test_a_page_that_raises_ends_nothing(site: Site, monkeypatch: pytest.MonkeyP
 
 
 def test_a_blocked_replica_is_live_and_not_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "ANSWER_S", 0.05)
+    monkeypatch.setattr(web_pages, "ANSWER_S", 0.05)
     site, seen = Site(tmp_path), []
 
     class Probing(PlainLog):

@@ -20,7 +20,7 @@ from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import serve_clients
 from epaxos.net.tcp import listen_on
 from epaxos.node.config import Address
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from tests.conftest import WITHIN_S, ClusterText
 from tests.kit.operations.hosts import Host
 from tests.kit.operations.world import FILE, World

@@ -13,7 +13,7 @@ import hiredis
 import pytest
 import trio
 
-from epaxos.kv.parse.table import TABLE
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.server.connection import Connection
 from epaxos.net.endpoint import DRAIN_S
 from epaxos.testing.virtual.network import Wire

@@ -15,9 +15,9 @@ import trio
 import trio.testing
 from hypothesis import HealthCheck, given, settings, strategies as st
 
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.parse.items import ParseLimits
 from epaxos.kv.parse.resp import LINE_BYTES, MAX_ARGS, command_bytes
-from epaxos.kv.parse.table import TABLE
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import READ_BYTES
 from epaxos.node.config.limits import LimitsConfig

@@ -16,7 +16,7 @@ from epaxos.command import READ, WHOLE
 from epaxos.engine.submission import NO_CLIENT
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
-from epaxos.kv.parse.table import TABLE, Shape
+from epaxos.kv.parse.command_table import TABLE, Shape
 from epaxos.kv.scripting.calls import sha1
 from epaxos.kv.server.gateway import Gateway
 from epaxos.kv.server.transaction import MAX_WATCHED

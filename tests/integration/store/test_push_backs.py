@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from epaxos.engine.batching.pressure import MemoryFull
-from epaxos.engine.intake import CLIENTS_WAIT_PERCENT
+from epaxos.engine.precheck import CLIENTS_WAIT_PERCENT
 from epaxos.engine.submission import Backlog, too_new
 from epaxos.kv.machine import Kv
 from epaxos.kv.parse.commands import plan
 from epaxos.net.endpoint import DRAIN_S
-from epaxos.node.membership.changes import Job
-from epaxos.node.membership.plan import Plan
+from epaxos.node.membership.change import Plan
+from epaxos.node.membership.steps import Job
 from tests.support.fake_replica import request
 from tests.support.gateway import Site, ask, receive_rest, settled, words
 from tests.support.kv import LIMITS

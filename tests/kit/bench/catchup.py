@@ -23,7 +23,7 @@ from epaxos.limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.catchup import STEP_US
 from epaxos.protocols.epaxos.messages import Commit
-from epaxos.runtime.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.columns import Column, ms, render
 from epaxos.testing.checkers.record import Incarnation
 
 BEFORE_US: Final = 5_000_000

@@ -24,7 +24,7 @@ from epaxos.messages import Message
 from epaxos.protocols.interface import Order
 from epaxos.protocols.leader.view import LeaderView, Leads
 from epaxos.protocols.registry import spec_of
-from epaxos.runtime.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.columns import Column, ms, render
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.topology import Matrix
 

@@ -20,7 +20,7 @@ from epaxos.bench.harness.virtual import SECOND_US, Asked, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.runtime.terminal.amount import POSITIVE, Amount
-from epaxos.runtime.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.columns import Column, ms, render
 from epaxos.topology import bounds
 
 HOT_KEY: Final = b"hot"

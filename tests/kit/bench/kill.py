@@ -35,9 +35,9 @@ from epaxos.client.link import failure
 from epaxos.errors import ConfigError
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.runtime.terminal.amount import POSITIVE
-from epaxos.runtime.terminal.tables import Column, ms, render
+from epaxos.runtime.terminal.columns import Column, ms, render
 from epaxos.testing.checkers.record import Outcome
-from epaxos.testing.history import History, Load
+from epaxos.testing.client_history import History, Load
 from epaxos.topology import Matrix
 
 RECONNECT_S: Final = 0.05

@@ -33,8 +33,8 @@ import trio
 from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import Flag, flags_of
 from epaxos.errors import ConfigError, EpaxosError
-from epaxos.runtime.terminal.tables import Column, render
-from epaxos.topology.lab import machine
+from epaxos.runtime.terminal.columns import Column, render
+from epaxos.topology.lab import user_mode_linux
 from tests.kit.bench.powercut_guest import SHARED, SITES, WORD
 
 FORMAT: Final = "mkfs.ext4"
@@ -127,7 +127,7 @@ class PowercutResult:
 
 def check() -> None:
     """Raise ConfigError if a program is missing. The message says what to install."""
-    machine.check()
+    user_mode_linux.check()
     if shutil.which(FORMAT) is None:
         raise ConfigError(f"{FORMAT} not found: on Debian, apt-get install e2fsprogs")
 
@@ -223,9 +223,9 @@ class Machine:
 
     async def run(self, cuts: int) -> AsyncGenerator[list[str]]:
         """Boot after that many cuts, and yield the words of each line with a report, until the power is cut."""
-        machine.write_init(self._init, self._script(cuts=cuts))
+        user_mode_linux.write_init(self._init, self._script(cuts=cuts))
         self.is_cut, self._cut_at_s, self._said = False, None, []
-        process = self._process = machine.start(
+        process = self._process = user_mode_linux.start(
             self._init,
             *(f"ubd0={self._image}", "con0=fd:0,fd:1"),
             stdout=subprocess.PIPE,
@@ -268,7 +268,7 @@ class Machine:
         """Cut the power: every process of the machine ends at once. Its earlier output can still be read."""
         self.is_cut = True
         if self._process is not None and self._process.poll() is None:
-            machine.cut(self._process)
+            user_mode_linux.cut(self._process)
 
     def tail(self) -> str:
         """Return the last output, and the end of the replicas' logs."""

@@ -25,7 +25,7 @@ from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
 from epaxos.protocols.epaxos.kinds import bitmap, options_of
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order
-from epaxos.runtime.terminal.tables import Column, ms, percent, render
+from epaxos.runtime.terminal.columns import Column, ms, percent, render
 from epaxos.testing.checkers.record import Incarnation
 
 ROUND_TRIPS: Final = 3

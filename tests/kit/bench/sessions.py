@@ -23,7 +23,7 @@ from epaxos.bench.harness.experiment import Experiment
 from epaxos.bench.harness.options import PROTOCOL, Flag, flags_of
 from epaxos.protocols.registry import DEFAULT_PROTOCOL
 from epaxos.runtime.terminal.amount import POSITIVE
-from epaxos.runtime.terminal.tables import Column, render
+from epaxos.runtime.terminal.columns import Column, render
 
 POLL_S: Final = 0.05
 SITES: Final = ("A", "B", "C")

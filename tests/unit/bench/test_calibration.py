@@ -23,8 +23,8 @@ from epaxos.bench.load.tally import Tally
 from epaxos.bench.load.workload import CellLoad
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import metrics, section
+from epaxos.bench.report.conclusions import Findings
 from epaxos.bench.report.document import page
-from epaxos.bench.report.findings import Findings
 from epaxos.protocols.registry import spec_of
 from epaxos.topology import load as load_matrix
 from epaxos.topology.planner import WRITES

@@ -22,7 +22,7 @@ from epaxos.bench.harness.timeline import (
     longest_gap_us,
     survivors_rtt_us,
 )
-from epaxos.runtime.terminal.tables import sparks
+from epaxos.runtime.terminal.columns import sparks
 from epaxos.topology import load
 
 MATRIX = load("gryff5")

@@ -16,12 +16,12 @@ from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
 from epaxos.bench.experiments.compare import compare
-from epaxos.bench.load import trace
+from epaxos.bench.load import user_trace
 from epaxos.bench.load.open_loop import OpenLoop, Site
 from epaxos.bench.load.pipelined import Pipelines
 from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.tally import Tally
-from epaxos.bench.load.trace import read_trace
+from epaxos.bench.load.user_trace import read_trace
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import section
 from epaxos.errors import ConfigError
@@ -131,7 +131,7 @@ def test_flags_that_contradict_a_trace_or_would_lose_a_file_are_refused(words, m
 @pytest.mark.parametrize("bound", [{"COMMANDS_MAX": 1_000}, {"BYTES_MAX": 20_000}], ids=str)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_the_size_of_a_trace_is_checked_before_any_row(bound, end, monkeypatch):
-    monkeypatch.setattr(trace, *next(iter(bound.items())))
+    monkeypatch.setattr(user_trace, *next(iter(bound.items())))
     assert read(f"at_ms,site,op,keys{end}" + f"0,CA,write,a{end}" * 1_000).counts == {"CA": 1_000}
     with pytest.raises(ConfigError, match="a trace has at most"):
         read(f"no titles{end}" + f"0,CA,write,a{end}" * 2_000)

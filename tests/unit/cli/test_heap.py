@@ -49,7 +49,7 @@ def test_freed_memory_goes_back_to_the_system(burst: str) -> None:
 
 NEAR_THE_LIMIT = """
 import io, mmap
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.health.memory_limit import MemoryLimit, Pressure
 
 blocks = [b"x" * (250_000 + size) for size in range(600)]

@@ -8,8 +8,8 @@ import pytest
 
 from epaxos import cli
 from epaxos.cli.status import table
+from epaxos.runtime.terminal.columns import Column, folded
 from epaxos.runtime.terminal.console import Console
-from epaxos.runtime.terminal.tables import Column, folded
 from tests.support.cluster import running
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from epaxos.command import TIME_MAX
 from epaxos.engine.cluster_clock import ClusterClock
-from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.peer_states import Peers
 from epaxos.engine.submission import Pong
 from epaxos.protocols.interface import Now
 

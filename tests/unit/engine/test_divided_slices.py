@@ -20,9 +20,10 @@ from epaxos.command import HEADER, READ, Entry
 from epaxos.engine.apply.replies import Replies
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.context import Context
-from epaxos.engine.batching.copies import Copies
 from epaxos.engine.batching.headroom import LARGE_BYTES, MEASURED_BYTES
+from epaxos.engine.batching.retries import Copies
 from epaxos.engine.batching.slices import CommandSlice
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.sessions.stamps import (
     CopyOf,
     NumberUsed,
@@ -33,7 +34,6 @@ from epaxos.engine.sessions.stamps import (
     stamp_of,
     stamped,
 )
-from epaxos.engine.sessions.table import Sessions
 from epaxos.engine.submission import Cancel, Limits, Submit, SubmitCoalesced, SubmitSingly
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands, unpack_commands

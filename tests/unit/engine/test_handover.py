@@ -1,7 +1,7 @@
 """The waits of a plain log for the peer with the longest history."""
 
 from epaxos.engine.snapshot.fetch import POLL_US
-from epaxos.engine.snapshot.handover import PATIENCE_US, PeerHistories
+from epaxos.engine.snapshot.history_offer import PATIENCE_US, PeerHistories
 
 
 def test_patience_lasts_while_a_peer_prepares_its_offer_and_ends_afterwards():

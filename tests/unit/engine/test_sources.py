@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from epaxos.engine.epochs.peers import Peers
+from epaxos.engine.epochs.peer_states import Peers
 from epaxos.engine.epochs.sources import LOYALTY_US_MAX, Sources
 from epaxos.messages import Fetch, Part, Pull, Pulled
 from epaxos.testing.byhand import ByHand, set_

@@ -16,9 +16,9 @@ from epaxos.kv.keyspace.codes import INCREMENT, SET_GET, SET_NX, SET_XX, Op
 from epaxos.kv.keyspace.numbers import I64_MAX
 from epaxos.kv.keyspace.store import Store
 from epaxos.kv.machine import OPERATIONS, PyKv
+from epaxos.kv.parse.command_table import TABLE, Shape
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
-from epaxos.kv.parse.table import TABLE, Shape
 from epaxos.node.config.limits import LimitsConfig
 
 LIMITS = ParseLimits.of(LimitsConfig())

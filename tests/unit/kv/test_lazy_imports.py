@@ -10,7 +10,7 @@ from tests.support.pythons import needs_3_15
 pytestmark = [pytest.mark.quick, needs_3_15]
 
 PROGRAMS = {
-    "commands": "from epaxos.kv.parse.table import TABLE as found",
+    "commands": "from epaxos.kv.parse.command_table import TABLE as found",
     "operations": "from epaxos.kv.machine import OPERATIONS as found",
     "messages": "from epaxos.protocols.registry import all_messages; found = all_messages()",
 }

@@ -9,9 +9,9 @@ import pytest
 
 from epaxos.kv.keyspace.channels import Channels
 from epaxos.kv.keyspace.notifications import Notifications
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Local, ParseLimits, Refused
-from epaxos.kv.parse.table import TABLE
 from epaxos.kv.server.blocking import BlockedClients
 from epaxos.kv.server.context import Client, Context, Server, Traffic
 from epaxos.kv.server.local import answer

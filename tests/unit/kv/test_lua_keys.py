@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from epaxos.command import WHOLE
+from epaxos.kv.parse.command_table import TABLE
 from epaxos.kv.parse.commands import plan
-from epaxos.kv.parse.table import TABLE
 from epaxos.kv.scripting.scripts import compiled, key_places
 from tests.support.kv import LIMITS
 from tests.support.kv_scripts import VOCABULARY

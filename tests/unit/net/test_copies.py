@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 
 from epaxos.errors import ProtocolError
 from epaxos.net.frames import COPY, Copy, Frame, FrameReader, decode_copy, encode_copy, with_checksum
-from epaxos.node.peers.copies import BUDGET_BYTES, Copier, Merger
+from epaxos.node.peers.duplicates import BUDGET_BYTES, Copier, Merger
 from epaxos.runtime import system
 
 STREAM = 7

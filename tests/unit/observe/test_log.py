@@ -9,7 +9,7 @@ import logging
 import pytest
 
 from epaxos.ids import InstanceId
-from epaxos.node.observe.log import Form, Log
+from epaxos.node.observe.logger import Form, Log
 from epaxos.protocols.interface import Note
 
 NAMES = ("CA", "VA", "IR")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.observe.outlet import QUEUE_BYTES, Outlet, unwaited
 from tests.conftest import WITHIN_S
 

@@ -3,6 +3,7 @@
 from itertools import product
 
 from epaxos.command import Entry
+from epaxos.engine.sessions.session_table import PINNED_MAX, Sessions
 from epaxos.engine.sessions.stamps import (
     WINDOW,
     Applied,
@@ -15,7 +16,6 @@ from epaxos.engine.sessions.stamps import (
     stamp_of,
     stamped,
 )
-from epaxos.engine.sessions.table import PINNED_MAX, Sessions
 
 ID, COMMAND = SessionId(0, 1, 1), (Entry(1, 0, b"k", b""),)
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.command import READ, Entry
+from epaxos.engine.sessions.session_table import NumberSet, Sessions
 from epaxos.engine.sessions.stamps import (
     RESULT_BYTES,
     WIDE_CALLS,
@@ -22,7 +23,6 @@ from epaxos.engine.sessions.stamps import (
     pack_open,
     stamped,
 )
-from epaxos.engine.sessions.table import NumberSet, Sessions
 from epaxos.errors import ProtocolError, Rejected, Unknown
 from epaxos.kv.keyspace.codes import Op
 from epaxos.packing import pack_commands, unpack_commands

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from epaxos.testing.sim.forks import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.random_streams import Forks, between, chance, log_between, pick
 
 
 def draws(forks: Forks, name: str, count: int = 20) -> list[float]:

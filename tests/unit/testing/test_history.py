@@ -11,7 +11,7 @@ import trio
 from epaxos.client import ResponseError
 from epaxos.errors import Rejected, Unknown
 from epaxos.testing.checkers.record import Outcome, Part
-from epaxos.testing.history import KEY_INCREMENTS_MAX, KEY_OPERATIONS_MAX, Action, History, Load, Reply, read
+from epaxos.testing.client_history import KEY_INCREMENTS_MAX, KEY_OPERATIONS_MAX, Action, History, Load, Reply, read
 
 pytestmark = pytest.mark.trio
 

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from epaxos.errors import ConfigError
-from epaxos.topology.lab import Lab, machine
+from epaxos.topology.lab import Lab, user_mode_linux
 from epaxos.topology.lab.state import State
 
 SITES = ("us-east-1", "eu-west-1", "a", "a-b", "b-c", "c")
@@ -31,7 +31,7 @@ def test_an_unclear_link_is_refused(way: str, why: str) -> None:
 
 
 def test_a_machine_that_could_not_load_netem_names_the_package(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
-    monkeypatch.setattr(machine, "check", lambda: None)
-    monkeypatch.setattr(machine, "_path", lambda: str(tmp_path))
+    monkeypatch.setattr(user_mode_linux, "check", lambda: None)
+    monkeypatch.setattr(user_mode_linux, "_path", lambda: str(tmp_path))
     with pytest.raises(ConfigError, match="apt-get install kmod"):
-        machine.run(["true"])
+        user_mode_linux.run(["true"])

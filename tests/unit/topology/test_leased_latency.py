@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from epaxos.bench.report.findings import Findings
+from epaxos.bench.report.conclusions import Findings
 from epaxos.cli.app import run
 
 

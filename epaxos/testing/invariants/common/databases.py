@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, scc_key
-from epaxos.engine.snapshot.store import Snapshots
+from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.testing.checkers.record import Incarnation
 from epaxos.testing.invariants.base import FinalState, Invariant
 

@@ -10,8 +10,8 @@ from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import stored_configuration
 from epaxos.engine.epochs.position import is_checkpoint, low_watermark_of
-from epaxos.engine.snapshot.checks import CHECKS, read_checks
-from epaxos.engine.snapshot.store import read_manifests
+from epaxos.engine.snapshot.confirmation_records import CHECKS, read_checks
+from epaxos.engine.snapshot.snapshots import read_manifests
 from epaxos.ids import BatchNumber, InstanceId, ReplicaId, Vector, covers
 from epaxos.messages import Kept, Part
 from epaxos.protocols.execution.interface import SccIds

@@ -12,7 +12,7 @@ from epaxos.protocols.epaxos.required_acceptors import required_acceptors
 from epaxos.protocols.interface import LogView, Order
 from epaxos.quorums import quorums
 from epaxos.testing.invariants.common.disks import OnDisks
-from epaxos.testing.invariants.epaxos.stored import has_batch, stored
+from epaxos.testing.invariants.epaxos.instance_record import has_batch, stored
 
 
 class VotesOnDisks(OnDisks):

@@ -13,7 +13,7 @@ from epaxos.protocols.epaxos.protocol import EPaxos
 from epaxos.protocols.interface import Effect, Event, Note, Protocol
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
-from epaxos.testing.invariants.epaxos.stored import stored
+from epaxos.testing.invariants.epaxos.instance_record import stored
 
 
 class Promises(Invariant):

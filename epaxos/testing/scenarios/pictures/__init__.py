@@ -10,7 +10,7 @@ from typing import NamedTuple
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import parse, play
 from epaxos.testing.scenarios.pictures.graph import graph
-from epaxos.testing.scenarios.pictures.timeline import Timeline
+from epaxos.testing.scenarios.pictures.sequence import Timeline
 
 
 class Picture(NamedTuple):

@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
-from epaxos.engine.snapshot.store import reset_records
+from epaxos.engine.snapshot.snapshots import reset_records
 from epaxos.engine.submission import NO_CLIENT, USUAL_LOG_BYTES, Limits, Submit
 from epaxos.ids import ReplicaId
 from epaxos.machines.interface import StateMachine
@@ -23,10 +23,10 @@ from epaxos.testing.checkers.record import Call, Form, Incarnation, OnePart, Par
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.common.serial import StrictlySerializable
 from epaxos.testing.sim import faults
-from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.hooks import WorkloadHooks
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, pick
 from epaxos.testing.sim.silence import SILENCES
+from epaxos.testing.sim.simulated_node import Node
 from epaxos.testing.sim.world import Play, World
 
 _KEY: Final = b"total"

@@ -23,7 +23,7 @@ from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
-from epaxos.testing.sim.forks import chance, log_between
+from epaxos.testing.sim.random_streams import chance, log_between
 from epaxos.testing.sim.world import Play
 from epaxos.testing.tolerated import Tolerated
 

@@ -18,9 +18,9 @@ from epaxos.testing.checkers.record import Call, Form, Incarnation
 from epaxos.testing.invariants.common.read_leases import reads_locally
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import Swarm
-from epaxos.testing.sim.forks import Forks, between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients, Commands
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import Forks, between, chance, pick
+from epaxos.testing.sim.simulated_node import Node
 
 DRIFT_PPM: Final = 120_000
 """The largest error of a monotonic clock. Leases allow 14 %."""

@@ -19,8 +19,8 @@ from epaxos.testing.checkers.record import Call, Form, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.serial import StrictlySerializable
-from epaxos.testing.sim.forks import chance, log_between
 from epaxos.testing.sim.loads.expiry import AnyReply
+from epaxos.testing.sim.random_streams import chance, log_between
 from epaxos.testing.sim.world import Play
 
 _LIFETIME_MS: Final = (1, 2_000)

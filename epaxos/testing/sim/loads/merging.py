@@ -12,9 +12,9 @@ from epaxos.engine.submission import Submit, SubmitCoalesced, Waiter
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import merge_packed, unpack_commands
 from epaxos.testing.checkers.record import Call, Incarnation, Violation
-from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, pick
+from epaxos.testing.sim.simulated_node import Node
 
 MERGING_SEEDS: Final = 0.4
 """The share that has a `Merger`, of the seeds with sessions whose batches can hold several commands."""

@@ -22,9 +22,9 @@ from epaxos.testing.checkers.record import Call, Form, Part
 from epaxos.testing.invariants.base import Aftermath
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import Swarm
-from epaxos.testing.sim.forks import Forks, between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.network import THROTTLE
+from epaxos.testing.sim.random_streams import Forks, between, chance, pick
 
 SECOND_US: Final = 1_000_000
 WRITES_PER_S: Final = 12

@@ -9,9 +9,9 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands
 from epaxos.testing.checkers.record import Call, Incarnation
 from epaxos.testing.sim.faults import MEMBERS
-from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.workload import Clients, Commands
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, pick
+from epaxos.testing.sim.simulated_node import Node
 
 _PAUSE_US: Final = 60_000
 """The longest time between two reads of a client."""

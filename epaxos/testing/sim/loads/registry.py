@@ -9,10 +9,10 @@ from epaxos.testing.sim.loads.deploy import Deploy
 from epaxos.testing.sim.loads.disputes import disputes
 from epaxos.testing.sim.loads.expiry import lifetimes
 from epaxos.testing.sim.loads.locks import locks
+from epaxos.testing.sim.loads.optimistic import optimistic
 from epaxos.testing.sim.loads.own_machine import versions
 from epaxos.testing.sim.loads.plain_log import plain_log
 from epaxos.testing.sim.loads.timed import timed
-from epaxos.testing.sim.loads.watch import optimistic
 from epaxos.testing.sim.world import KV, Play
 
 LOADS: Final[dict[str, Callable[[], Play]]] = {

@@ -16,10 +16,10 @@ from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands
 from epaxos.testing.checkers.record import Call, Incarnation, Outcome, Violation
-from epaxos.testing.sim.forks import between, chance, pick
 from epaxos.testing.sim.loads.merging import Member, Merger
 from epaxos.testing.sim.loads.workload import Clients
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, pick
+from epaxos.testing.sim.simulated_node import Node
 
 _RETRY_US: Final = 150_000
 """The longest time before a client tries again."""

@@ -10,8 +10,8 @@ from typing import Final
 import trio
 
 from epaxos.engine.log.fetched import MERGED_SINCE
-from epaxos.engine.snapshot.handover import CHOICE_US
-from epaxos.engine.snapshot.store import OLDEST, is_history
+from epaxos.engine.snapshot.history_offer import CHOICE_US
+from epaxos.engine.snapshot.snapshots import OLDEST, is_history
 from epaxos.runtime.nursery import bare_nursery
 from epaxos.storage.interface import WriteBatch
 from tests.kit.operations.embedded.life import Life, driver_of, handle_of

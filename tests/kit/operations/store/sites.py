@@ -21,7 +21,7 @@ from epaxos.kv.server.blocking import Waiting
 from epaxos.kv.server.gateway import Gateway, serve_clients
 from epaxos.kv.server.gateways import Gateways
 from epaxos.net.tcp import listen_on
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.runtime.terminal.console import run_line
 from tests.kit.operations.cluster import Cluster
 from tests.kit.operations.commands import Program

@@ -24,7 +24,7 @@ from epaxos.engine.output import Output
 from epaxos.engine.reconfiguration import no_voter
 from epaxos.engine.sessions.stamps import SessionId
 from epaxos.engine.snapshot.checkpoints import Checkpoints
-from epaxos.engine.snapshot.store import no_state
+from epaxos.engine.snapshot.snapshots import no_state
 from epaxos.engine.submission import Backlog, Cleanup, StaleRead, Submit
 from epaxos.errors import Rejected
 from epaxos.packing import keys_read, unpack_commands

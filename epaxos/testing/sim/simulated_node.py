@@ -38,8 +38,8 @@ from epaxos.testing.invariants.probes import WatchedErasingProtocol, WatchedMach
 from epaxos.testing.sim.epochs import WatchedEpoch
 from epaxos.testing.sim.event_trace import EventTrace
 from epaxos.testing.sim.faults import COMMITTED_VIEW, DAMAGE, DATABASE, Swarm
-from epaxos.testing.sim.forks import Forks, between, chance, pick
 from epaxos.testing.sim.processors import Processors
+from epaxos.testing.sim.random_streams import Forks, between, chance, pick
 from epaxos.testing.sim.trace import Trace
 from epaxos.testing.tolerated import Tolerated
 

@@ -15,7 +15,7 @@ import cbor2
 import trio
 
 from epaxos.engine.sessions.stamps import Applied, SessionId, pack_open
-from epaxos.engine.snapshot.store import NoState
+from epaxos.engine.snapshot.snapshots import NoState
 from epaxos.errors import ProtocolError, Refused, Rejected, Unknown
 from epaxos.machines.in_force import RELEASES_SINCE, ReleasedMachine
 from epaxos.node.calls.bare_session import BareSession

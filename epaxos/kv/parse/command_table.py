@@ -16,7 +16,7 @@ from epaxos.kv.commands import (
     keys,
     lists,
     publishing,
-    samples,
+    random_members,
     scans,
     sets,
     stream_info,
@@ -184,7 +184,21 @@ _SPECS: Final = (
 # fmt: on
 
 _DECLARING: Final = (
-    *(claims, expiry, groups, hashes, keys, lists, publishing, samples, scans, sets, stream_info, streams, strings),
+    *(
+        claims,
+        expiry,
+        groups,
+        hashes,
+        keys,
+        lists,
+        publishing,
+        random_members,
+        scans,
+        sets,
+        stream_info,
+        streams,
+        strings,
+    ),
     *(unions, zpops, zranges, zsets, zunions, encode, encode_blocking, encode_lists, encode_streams, numkeys),
 )
 """Importing these modules declares the replicated commands. Each is named, since a lazy import runs only at its use."""

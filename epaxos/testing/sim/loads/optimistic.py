@@ -22,7 +22,7 @@ from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.record import Call, Form, OnePart, Outcome, Part
 from epaxos.testing.invariants import OF_ANY_MACHINE
 from epaxos.testing.invariants.base import FinalState, Invariant
-from epaxos.testing.sim.forks import chance, pick
+from epaxos.testing.sim.random_streams import chance, pick
 from epaxos.testing.sim.world import Play
 
 _DONE: Final = b"*1\r\n+OK\r\n"

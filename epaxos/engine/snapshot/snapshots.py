@@ -24,7 +24,7 @@ from epaxos.engine.apply.results import value_or
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.log.fetched import HISTORY_PARTS, Oldest
-from epaxos.engine.snapshot.checks import CHECKS, Comparison, SnapshotCheck, checks_record, read_checks
+from epaxos.engine.snapshot.confirmation_records import CHECKS, Comparison, SnapshotCheck, checks_record, read_checks
 from epaxos.engine.snapshot.parts import Cut, checksum, chunks_of, packed_parts
 from epaxos.errors import ConfigError, Rejected
 from epaxos.ids import Frontier, InstanceId
@@ -92,7 +92,7 @@ class Failure(NamedTuple):
 
 
 class Extent(NamedTuple):
-    """The history that an offer has after the parts of its state (`handover.py`)."""
+    """The history that an offer has after the parts of its state (`history_offer.py`)."""
 
     parts: int = 0
     size_bytes: int = 0

@@ -1,6 +1,6 @@
 """A change of the members, the protocol or the local reads, as an operator asks for it.
 
-The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as arguments, and `changes.py` carries it out.
+The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as arguments, and `steps.py` carries it out.
 This module only parses and validates; it reads no state of the cluster.
 """
 

@@ -19,9 +19,9 @@ from epaxos.testing.byhand import site_of, voters_of
 from epaxos.testing.checkers.record import Outcome, Violation
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.forks import between, chance, log_between, pick
 from epaxos.testing.sim.loads.workload import Clients, Errand
-from epaxos.testing.sim.node import Node
+from epaxos.testing.sim.random_streams import between, chance, log_between, pick
+from epaxos.testing.sim.simulated_node import Node
 
 CHANGES_MIN: Final = 2
 """Changes go on after the faults until there were this many."""

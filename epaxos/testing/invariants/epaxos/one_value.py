@@ -13,7 +13,7 @@ from epaxos.protocols.interface import Order
 from epaxos.quorums import quorums
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
-from epaxos.testing.invariants.epaxos.stored import stored
+from epaxos.testing.invariants.epaxos.instance_record import stored
 
 
 class OneProposal(Invariant):

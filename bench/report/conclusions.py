@@ -16,7 +16,7 @@ from epaxos.bench.load.tally import BEYOND_MIN
 from epaxos.bench.report import older
 from epaxos.bench.report.plain import Result
 from epaxos.protocols.registry import RAFT, title_of
-from epaxos.runtime.terminal.tables import ABSENT, Column, count, ms, per_s, percent, ratio, render
+from epaxos.runtime.terminal.columns import ABSENT, Column, count, ms, per_s, percent, ratio, render
 
 BUSY_MAX: Final = 0.85
 LAG_MAX_US: Final = 10_000

@@ -22,7 +22,7 @@ from epaxos.bench.load.schedule import Arrival, Kind
 from epaxos.bench.load.workload import COMMANDS_MAX, KEYS_MAX, CellLoad, Schedule
 from epaxos.errors import ConfigError
 from epaxos.node.config.text_file import decode
-from epaxos.runtime.terminal.tables import per_s
+from epaxos.runtime.terminal.columns import per_s
 from epaxos.topology.cells import ZIP, number
 from epaxos.topology.matrix import Matrix, nearest, position
 

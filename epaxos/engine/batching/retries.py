@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.slices import CommandSlice
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.sessions.stamps import SessionId, Stamp, stamps_of
-from epaxos.engine.sessions.table import Sessions
 from epaxos.ids import BatchNumber
 
 

@@ -24,8 +24,8 @@ from epaxos.engine.submission import Change, PatientWaiter, Waiter
 from epaxos.errors import TRANSIENT, ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.machines.release import differences
 from epaxos.net.endpoint import DRAIN_MAX_S
+from epaxos.node.membership.change import UNDECIDED, Plan
 from epaxos.node.membership.lease_change import LeaseChange
-from epaxos.node.membership.plan import UNDECIDED, Plan
 from epaxos.node.membership.role import LEARNER, READ_REPLICA, REMOVED, Membership
 from epaxos.node.peers.hello import join_option
 from epaxos.node.peers.roster import Peer

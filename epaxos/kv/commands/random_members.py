@@ -9,7 +9,7 @@ from epaxos.kv.commands.operations import SYNTAX_ERROR, Call
 from epaxos.kv.commands.registry import HASH, SET, SORTED_SET, Undo
 from epaxos.kv.commands.zsets import items_reply
 from epaxos.kv.keyspace.budget import BYTES_A_STEP
-from epaxos.kv.keyspace.members import SMALL, Members
+from epaxos.kv.keyspace.member_table import SMALL, Members
 from epaxos.kv.keyspace.numbers import I64_MAX
 from epaxos.kv.keyspace.sorted_set import SortedSet
 from epaxos.kv.keyspace.store import Hash, Set, refuse

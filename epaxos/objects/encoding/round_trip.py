@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from epaxos.machines.copying import FROZENDICT
-from epaxos.node.embedding.kinds import is_model
+from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.encoding.dry_runs import DryRun, DryRunner, HasFinalizer
 from epaxos.objects.encoding.forms import (
     BUILT_IN,

@@ -21,7 +21,7 @@ from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.epochs.history import builder
-from epaxos.engine.snapshot.store import IS_PLAIN_LOG, RETAINS_ALL
+from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG, RETAINS_ALL
 from epaxos.engine.space import pressure
 from epaxos.engine.submission import Submit, Waiter
 from epaxos.engine.turn import Input
@@ -51,17 +51,17 @@ from epaxos.node.deploys.rollout import Rollout
 from epaxos.node.health.memory_limit import MemoryLimit
 from epaxos.node.health.readiness import Readiness
 from epaxos.node.health.scrubber import Post, Scrubber, WatchedLog
-from epaxos.node.membership.changes import Changes
 from epaxos.node.membership.role import Joining, Membership
 from epaxos.node.membership.settings import SharedSettings
+from epaxos.node.membership.steps import Changes
 from epaxos.node.observe.findings import Findings
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.observe.metrics import Metrics
 from epaxos.node.observe.progress import AloudView
 from epaxos.node.observe.recent import Recent
 from epaxos.node.peers.capabilities import PeerCapabilities
 from epaxos.node.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
-from epaxos.node.peers.hosts import PeerHosts
+from epaxos.node.peers.host_check import PeerHosts
 from epaxos.node.peers.links import LinkLimits, Links
 from epaxos.node.peers.rollback_check import RollbackCheck
 from epaxos.node.peers.roster import NOBODY, Roster

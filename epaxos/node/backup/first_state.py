@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from epaxos.engine.apply.applier import FrozenState
-from epaxos.engine.sessions.table import Sessions
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.snapshot.parts import checksum, packed_parts
 from epaxos.errors import StorageError
 from epaxos.machines.hosted import HostedMachine

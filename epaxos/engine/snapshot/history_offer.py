@@ -19,11 +19,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from epaxos.engine.log import pages
-from epaxos.engine.log.history import History
+from epaxos.engine.log.log_history import History
 from epaxos.engine.log.pages import Mark
 from epaxos.engine.snapshot.fetch import POLL_US
 from epaxos.engine.snapshot.parts import checksum
-from epaxos.engine.snapshot.store import Extent, SnapshotManifest
+from epaxos.engine.snapshot.snapshots import Extent, SnapshotManifest
 from epaxos.ids import PeerId
 from epaxos.messages import Room, RoomAfter
 from epaxos.storage.damage import damaged

@@ -28,7 +28,7 @@ from epaxos.testing.checkers.kv_model import bulk
 from epaxos.testing.checkers.linearizability import Operation
 from epaxos.testing.checkers.lists import judge_lists
 from epaxos.testing.checkers.record import Outcome, Part
-from epaxos.testing.sim.forks import chance, pick
+from epaxos.testing.sim.random_streams import chance, pick
 
 KEY_OPERATIONS_MAX: Final = 200
 """The most operations on one key. A longer history may take too long to judge."""

@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from epaxos.machines.host_failures import zone_names
-from epaxos.node.observe.log import Log
+from epaxos.node.observe.logger import Log
 from epaxos.node.peers.roster import Roster
 
 

@@ -13,10 +13,10 @@ announces the number and the hash of its newest one. From those, a snapshot of t
 from __future__ import annotations
 
 from epaxos.engine.epochs.history import EpochLog
-from epaxos.engine.epochs.peers import Peers
-from epaxos.engine.snapshot.checks import Comparison
-from epaxos.engine.snapshot.copies import SnapshotCopies
-from epaxos.engine.snapshot.store import SnapshotManifest, Snapshots
+from epaxos.engine.epochs.peer_states import Peers
+from epaxos.engine.snapshot.confirmation_records import Comparison
+from epaxos.engine.snapshot.holders import SnapshotCopies
+from epaxos.engine.snapshot.snapshots import SnapshotManifest, Snapshots
 from epaxos.ids import PeerId
 from epaxos.messages import Kept
 from epaxos.quorums import quorums

@@ -13,9 +13,16 @@ from typing import Final
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.history import UNKNOWN, builder
-from epaxos.engine.sessions.table import Sessions
+from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.snapshot.parts import checksum, single_part
-from epaxos.engine.snapshot.store import MANIFESTS, PARTS_END, is_history, manifests_record, part_key, read_manifests
+from epaxos.engine.snapshot.snapshots import (
+    MANIFESTS,
+    PARTS_END,
+    is_history,
+    manifests_record,
+    part_key,
+    read_manifests,
+)
 from epaxos.engine.submission import DEFAULT_LIMITS, PeerEpoch, Submit, Synced, Version
 from epaxos.engine.turn import Input
 from epaxos.errors import MachineError, Rejected, Unknown

@@ -17,10 +17,10 @@ from epaxos.errors import ConfigError, Rejected
 from epaxos.machines.interface import PlainLog, StateMachine
 from epaxos.node.config import Config
 from epaxos.node.config.limits import LimitsConfig
-from epaxos.node.embedding.context import Opening
+from epaxos.node.embedding.context_manager import Opening
 from epaxos.node.embedding.foreign import SyncReplica
-from epaxos.node.embedding.kinds import is_replicated
 from epaxos.node.embedding.opening import open_replica
+from epaxos.node.embedding.recognition import is_replicated
 from epaxos.node.replica import Replica
 from epaxos.objects.proxy import AsyncHandle, replica_of, replicate
 from epaxos.objects.replicated import Replicated
