@@ -7,11 +7,11 @@ COPY bench bench
 COPY topology topology
 COPY ext ext
 COPY epaxos epaxos
-COPY tests/compiled.py tests/
+COPY tests/support/compiled.py tests/
 # The last step fails unless every extension was compiled.
 RUN python -m venv /opt/epaxos \
     && /opt/epaxos/bin/pip install --no-cache-dir . \
-    && /opt/epaxos/bin/python -P tests/compiled.py
+    && /opt/epaxos/bin/python -P tests/support/compiled.py
 
 FROM python:3.15-slim-bookworm
 # For `epaxos topology`, which emulates regions.

@@ -51,7 +51,7 @@ jobs:
           PYTHONPATH: .
         run: |
           import json, os
-          from tests.levels import LEVELS
+          from tests.support.levels import LEVELS
           jobs = [{"level": level, "part": part} for level in os.environ["LEVELS"].split() for part in LEVELS[level].parts]
           with open(os.environ["GITHUB_OUTPUT"], "a") as output:
               print("matrix=" + json.dumps({"include": jobs}), file=output)
@@ -138,7 +138,7 @@ jobs:
           python-version-file: .python-version
       - run: python -m pip install . pytest
       - name: Test the installed package, not the checkout
-        working-directory: tests/platforms
+        working-directory: tests/e2e/platforms
         run: python -m pytest --noconftest -o pythonpath= laptop.py
 
   arm64:

@@ -11,8 +11,8 @@ import pytest
 from tests.compat.releases import RELEASES, Release, release, run_released
 from tests.compat.run_scripts import outcomes
 from tests.e2e.lua_scripts import random_scripts
-from tests.fuzz.lua import CORPUS
-from tests.fuzz.lua_programs import tame_program, wild_program
+from tests.search.fuzz.lua import CORPUS
+from tests.search.fuzz.lua_programs import tame_program, wild_program
 
 FIRST, FIXED_LIMIT = next(each for each in RELEASES if each.schema == 2), release("0.5.0")
 """The first release with scripts, and the last whose limit of steps was not a setting."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.kit.bench.sessions import SessionOptions, as_table, run_sessions
+from tests.benchmarks.sessions import SessionOptions, as_table, run_sessions
 
 pytestmark = pytest.mark.e2e
 

@@ -24,7 +24,7 @@ from epaxos.bench.harness.cluster import ClusterSpec, LocalCluster
 from epaxos.bench.harness.ports import free_ports
 from epaxos.bench.harness.wan import open_wan
 from tests.conftest import WITHIN_S
-from tests.packages.process import ENVIRONMENTS
+from tests.e2e.packages.process import ENVIRONMENTS
 from tests.support.processes import GRYFF5, NAMES, NODE, needs_node
 from tests.support.sentinels import SentinelCluster
 

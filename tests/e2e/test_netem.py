@@ -69,7 +69,7 @@ def as_the_closed_form_says(sites: dict[str, dict[str, Any]]) -> None:
         optimum_us = bounds.epaxos_fast_us(GRYFF5, name)
         assert (site["answered"], site["failed"]) == (COMMANDS, 0)
         # Five replicas share one slow processor. A save may wait 100 ms for it, and its replica then rightly leaves the
-        # fast path (E6). In virtual time, tests/sim/test_compare.py demands that path of every command.
+        # fast path (E6). In virtual time, tests/search/sim/test_compare.py demands that path of every command.
         assert site["fast_share"] > 0.75
         assert site["execute_us"]["p50"] >= optimum_us
         over_us[name] = site["commit_us"]["p50"] - optimum_us

@@ -13,8 +13,8 @@ import pytest
 from epaxos.kv.machine import PyKv
 from tests.e2e.lua_scripts import random_scripts
 from tests.e2e.redis_pair import Talk, redis_server
-from tests.fuzz.lua import batch_of
-from tests.fuzz.lua_programs import tame_program
+from tests.search.fuzz.lua import batch_of
+from tests.search.fuzz.lua_programs import tame_program
 
 pytestmark = pytest.mark.e2e
 

@@ -13,7 +13,7 @@ import redis
 
 from epaxos import SyncClient
 from tests.conftest import WITHIN_S
-from tests.deploy.hosts import DEPLOY, needs, until
+from tests.e2e.deploy.hosts import DEPLOY, needs, until
 from tests.e2e.pages import blocks, other_ports
 
 pytestmark = pytest.mark.e2e

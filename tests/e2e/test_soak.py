@@ -13,9 +13,9 @@ import trio
 from click.testing import CliRunner
 
 from epaxos.bench.__main__ import bench
-from epaxos.bench.soak import bounds, faults
-from epaxos.bench.soak.faults import FAULTS, Fault
 from epaxos.protocols.registry import BASELINES
+from tests.search.soak import bounds, faults
+from tests.search.soak.faults import FAULTS, Fault
 
 pytestmark = pytest.mark.e2e
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tests.conftest import WITHIN_S
-from tests.packages.outage import WORKERS, run
+from tests.e2e.packages.outage import WORKERS, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.alone, pytest.mark.trio]
 

@@ -10,7 +10,7 @@ from typing import Final
 from epaxos.command import TRIES_SINCE
 from epaxos.kv.machine import PyKv
 from tests.integration.operation import test_memory_limit as shell
-from tests.kit.mutants import Mutant
+from tests.mutants.by_seeds import Mutant
 from tests.unit.engine import test_memory as engine, test_pressure as disk
 from tests.unit.kv import test_allowance as kv, test_whole_transactions as transactions
 

@@ -6,7 +6,7 @@ from epaxos.protocols.execution.interface import Executor
 from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import Decide, LogView, Protocol, ProtocolConfig, Random, index_id
 from epaxos.protocols.registry import Factory
-from tests.sim.sequencer import Sequencer
+from tests.search.sim.sequencer import Sequencer
 
 
 def factory(kind: type[Sequencer]) -> Factory:

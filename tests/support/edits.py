@@ -32,8 +32,8 @@ import epaxos
 from epaxos.machines.release import release_of
 from epaxos.objects import proxy
 from epaxos.testing.virtual.cluster import open_cluster
-from tests.order import draw_order_from
 from tests.support.cluster import History, place, set_world
+from tests.support.order import draw_order_from
 from tests.support.releases import module_of
 
 MACHINE = """

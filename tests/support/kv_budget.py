@@ -10,7 +10,7 @@ from epaxos.command import Batch
 from epaxos.ids import BatchNumber
 from epaxos.kv.parse.commands import plan
 from epaxos.packing import pack_commands
-from tests.fuzz.commands import words_of
+from tests.search.fuzz.commands import words_of
 from tests.support.kv import LIMITS, SECRET
 
 

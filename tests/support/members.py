@@ -6,7 +6,7 @@ from typing import Any
 
 from epaxos.engine.snapshot.snapshots import reset_records
 from epaxos.testing.virtual.disk import VirtualDisk
-from tests.kit.operations.older import older_bootstrap
+from tests.search.operations.older import older_bootstrap
 from tests.support.cluster import Cluster, linked
 
 

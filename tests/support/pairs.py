@@ -19,7 +19,7 @@ from itertools import combinations, product
 from random import Random
 from typing import Any
 
-from tests.watchdog import note_progress
+from tests.support.watchdog import note_progress
 
 Condition = tuple[str, Hashable]
 """A dimension, and one of its values."""

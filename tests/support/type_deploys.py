@@ -15,9 +15,9 @@ import trio.testing
 
 import epaxos
 from epaxos.node.calls import retries
-from tests.order import draw_order_from
 from tests.support import deploys
 from tests.support.cluster import until
+from tests.support.order import draw_order_from
 from tests.support.releases import edited, module_of
 
 SOURCE = """

@@ -37,7 +37,7 @@ from epaxos.runtime import cbor
 N = 5
 CLASSES = sorted(all_messages().values(), key=lambda cls: cls.code)
 DRAWN = [cls for cls in CLASSES if any(cls.code in spec_of(name).messages() for name in BASELINES)]
-"""These have every kind of field. `test_golden.py` decodes one example of each other class."""
+"""These have every kind of field. `tests/compat/test_golden.py` decodes one example of each other class."""
 
 slots = st.integers(1, MAX_SLOT)
 lanes = st.integers(0, N - 1)

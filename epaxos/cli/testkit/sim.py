@@ -15,7 +15,7 @@ from epaxos.testing.sim.shrinking import Shrunk, shrink
 from epaxos.testing.sim.summary import Summary
 from epaxos.testing.sim.world import Play
 
-_AS_FILE: Final = "as a scenario file (see tests/scenarios/writing.md):"
+_AS_FILE: Final = "as a scenario file (see tests/search/scenarios/writing.md):"
 
 
 def many(

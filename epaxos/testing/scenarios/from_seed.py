@@ -41,7 +41,9 @@ def as_scenario(shrunk: Shrunk, *, play: Play = KV, progress: Callable[[str], No
     if invariant in _AT_REST:
         raise ScenarioError(f"{invariant} is broken by what never happened, and a scenario tells what does")
     if play.leases:
-        raise ScenarioError("a scenario file has no lease table: write the case in tests/sim/test_lease_safety.py")
+        raise ScenarioError(
+            "a scenario file has no lease table: write the case in tests/search/sim/test_lease_safety.py"
+        )
     if play.hooks is not WorkloadHooks:
         raise ScenarioError("a scenario file has only the key-value machine, without consumers or a deploy")
     script = recorded_script(

@@ -14,10 +14,10 @@ from epaxos.client.failover import HEAD_START_S
 from epaxos.errors import Rejected, Unknown
 from epaxos.runtime.clock import now_us
 from epaxos.testing.virtual.network import Wire, stream_pair
-from tests.order import draw_order_from
 from tests.support.client_at_rest import at_rest
 from tests.support.cluster import at_step
 from tests.support.gateway import Site, ask
+from tests.support.order import draw_order_from
 from tests.support.silence import world
 
 __all__ = ["world"]  # the fixture

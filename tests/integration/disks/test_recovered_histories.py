@@ -18,8 +18,8 @@ import trio
 import epaxos
 from epaxos.kv.machine import Kv
 from tests.support.thresholds import shrink_thresholds
+from tests.support.watchdog import note_progress
 from tests.support.world import in_a_world, result
-from tests.watchdog import note_progress
 
 SUBSETS_MAX = 60
 

@@ -18,9 +18,9 @@ import epaxos
 from epaxos.node.config import Config
 from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.network import VirtualNetwork
-from tests.order import draw_order_from
 from tests.support.backups import PATIENT, without_threads
 from tests.support.cluster import running, small
+from tests.support.order import draw_order_from
 from tests.support.thresholds import shrink_thresholds
 
 

@@ -16,11 +16,11 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.node.membership.change import UNDECIDED
-from tests.order import draw_order_from
 from tests.support.cluster import Outcomes, at_step, small, until
 from tests.support.members import join, named, start_early
+from tests.support.order import draw_order_from
 from tests.support.supervisor import insist, serving, supervised
-from tests.watchdog import note_progress
+from tests.support.watchdog import note_progress
 
 TIMEOUT_MS = 1_000
 FAULT_S = 2.5

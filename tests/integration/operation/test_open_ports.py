@@ -22,8 +22,8 @@ from epaxos.net.tcp import listen_on
 from epaxos.node.config import Address
 from epaxos.node.observe.logger import Log
 from tests.conftest import WITHIN_S, ClusterText
-from tests.kit.operations.hosts import Host
-from tests.kit.operations.world import FILE, World
+from tests.search.operations.hosts import Host
+from tests.search.operations.world import FILE, World
 from tests.support.world import events, in_a_world, result, told
 
 PAGE: Final = (Path(__file__).parents[3] / "docs" / "how-to" / "close-a-cluster.md").read_text(encoding="utf-8")

@@ -8,7 +8,7 @@ from epaxos.bench.load.resp import ErrorReply
 from epaxos.bench.load.schedule import NOT_APPLIED
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv import replies
-from tests.kit.bench import kill
+from tests.benchmarks import kill
 
 REJECTIONS = [Rejected(reason, "a detail") for reason in sorted(Rejected.REASONS)]
 

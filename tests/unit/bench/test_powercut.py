@@ -7,10 +7,10 @@ import trio
 from click.testing import CliRunner
 
 from epaxos.errors import ConfigError
-from tests.kit.bench import powercut
-from tests.kit.bench.__main__ import bench
-from tests.kit.bench.powercut import Outcome, PowercutOptions, PowercutResult
-from tests.kit.bench.powercut_guest import SHARED, SITES, keys, majority
+from tests.benchmarks import powercut
+from tests.benchmarks.__main__ import bench
+from tests.benchmarks.powercut import Outcome, PowercutOptions, PowercutResult
+from tests.benchmarks.powercut_guest import SHARED, SITES, keys, majority
 
 
 def everywhere(**values: int) -> dict[str, dict[str, int]]:
@@ -86,4 +86,4 @@ def test_without_its_programs_it_says_what_to_install(monkeypatch: pytest.Monkey
     with pytest.raises(ConfigError, match="user-mode-linux"):
         trio.run(powercut.run_powercut, PowercutOptions())
     ran = CliRunner().invoke(bench, ["powercut", "--help"])
-    assert "python -m tests.kit.bench powercut --cuts 20" in ran.output
+    assert "python -m tests.benchmarks powercut --cuts 20" in ran.output

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from epaxos.bench.soak.command import soak
-from epaxos.bench.soak.data import Block, CheckFailed, Collection, Fence, blocks_of
-from epaxos.bench.soak.faults import FAULTS, schedule
 from epaxos.errors import ConfigError, Rejected, Unknown
+from tests.search.soak.command import soak
+from tests.search.soak.data import Block, CheckFailed, Collection, Fence, blocks_of
+from tests.search.soak.faults import FAULTS, schedule
 
 
 def options(*arguments):

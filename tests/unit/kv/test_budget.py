@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from epaxos.kv.keyspace import budget
-from tests.fuzz.commands import OVER, TOO_MUCH, check, words_of
+from tests.search.fuzz.commands import OVER, TOO_MUCH, check, words_of
 from tests.support.kv import Machine, both
 from tests.support.kv_budget import ask, batch
 

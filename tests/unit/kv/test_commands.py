@@ -47,7 +47,7 @@ def test_only_operations_that_do_not_grow_the_state_go_on_at_the_memory_limit() 
 
 def test_operation_codes_never_change(repository: Path) -> None:
     declared = [f"0x{code:02x} {each.name} {each.since}" for code, each in sorted(OPERATIONS.items())]
-    assert declared == (repository / "tests/golden/operations.txt").read_text(encoding="ascii").splitlines()
+    assert declared == (repository / "tests/compat/golden/operations.txt").read_text(encoding="ascii").splitlines()
     assert (SET_NX, SET_XX, SET_GET) == (0x10, 0x20, 0x40)
     assert INCREMENT.pack(-2) == b"\xfe" + b"\xff" * 7
 

@@ -18,8 +18,8 @@ from epaxos.kv.lua.script import Scripts
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting import scripts
 from epaxos.packing import pack_commands
-from tests.fuzz.lua import batch_of, check
-from tests.fuzz.lua_costs import HEAVY, LIGHT
+from tests.search.fuzz.lua import batch_of, check
+from tests.search.fuzz.lua_costs import HEAVY, LIGHT
 from tests.support.kv_scripts import evaluated
 
 UNDONE = b"-ERR the script was undone: "

@@ -1,6 +1,6 @@
 """Recovery by somebody else: when it begins by itself, and what ends it.
 
-Letters are replicas in lane order: A is 0. The adversarial sequences are scenario files (`tests/scenarios/epaxos`).
+Letters are replicas in lane order: A is 0. The adversarial sequences are scenario files (`tests/search/scenarios/epaxos`).
 """
 
 from __future__ import annotations

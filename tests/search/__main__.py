@@ -1,0 +1,8 @@
+"""`python -m tests.kit`."""
+
+import sys
+
+from tests.search.cli import run
+
+if __name__ == "__main__":
+    sys.exit(run())
