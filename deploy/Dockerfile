@@ -7,7 +7,7 @@ COPY bench bench
 COPY topology topology
 COPY ext ext
 COPY epaxos epaxos
-COPY tests/support/compiled.py tests/
+COPY tests/support/compiled.py tests/support/
 # The last step fails unless every extension was compiled.
 RUN python -m venv /opt/epaxos \
     && /opt/epaxos/bin/pip install --no-cache-dir . \

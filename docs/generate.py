@@ -21,7 +21,7 @@ from epaxos.runtime.terminal.console import Commands
 
 _GENERATED: Final = "<!-- Written by `make docs` from the code; a test holds it to that. Edit the code instead. -->\n"
 _LONG_WORDS: Final = 8
-_ROOT: Final = Path(__file__).resolve().parents[2]
+_ROOT: Final = Path(__file__).resolve().parents[1]
 _PICTURES: Final = "docs/explanation/pictures.md"
 _PICTURE: Final = re.compile(
     r"(?P<mark><!-- picture (?P<diagram>\w+) (?P<scenario>\S+) -->\n).*?<!-- end -->", re.DOTALL
@@ -213,7 +213,7 @@ def pictures_page() -> str:
     from epaxos.testing.scenarios import pictures
 
     def drawn(found: re.Match[str]) -> str:
-        path = _ROOT / "tests" / "scenarios" / f"{found['scenario']}.txt"
+        path = _ROOT / "tests" / "search" / "scenarios" / f"{found['scenario']}.txt"
         diagram = getattr(pictures.draw(path.read_text(encoding="utf-8"), str(path)), found["diagram"])
         return f"{found['mark']}{pictures.fenced(diagram)}\n<!-- end -->"
 

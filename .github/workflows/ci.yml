@@ -113,7 +113,7 @@ jobs:
         run: |
           python -m pip install dist/*.whl
           cd "$RUNNER_TEMP"
-          python -P "$GITHUB_WORKSPACE/tests/compiled.py"
+          python -P "$GITHUB_WORKSPACE/tests/support/compiled.py"
           epaxos demo --seconds 2
       - uses: actions/upload-artifact@v7
         with:

@@ -216,7 +216,7 @@ class Machine:
             mount=mount,
             logs=directory,
             word=WORD,
-            checkout=Path(__file__).parents[3],
+            checkout=Path(__file__).parents[2],
             python=sys.executable,
             mode="synced" if synced else "unsynced",
         )

@@ -80,7 +80,7 @@ from epaxos.protocols.leader.messages import Forward, Padding, ReadIndex, ReadIn
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK, RequestVote, Vote
 from epaxos.protocols.registry import PAXOS, VR, ZAB, all_messages
 
-GOLDEN = Path(__file__).resolve().parent.parent / "golden" / "wire-1.txt"
+GOLDEN = Path(__file__).parent / "golden" / "wire-1.txt"
 SECRET = bytes(range(16))
 ID = InstanceId(0, 118, 1)
 DEP, MORE = (7, 117, 300), (7, 117, 70_000)

@@ -1,4 +1,4 @@
-"""`python -m tests.kit`."""
+"""`python -m tests.search`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The options and help of `python -m tests.kit`."""
+"""The options and help of `python -m tests.search`."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def model(
 
     A violation is written as a scenario file, and the command fails.
 
-    Example: python -m tests.kit model --scope recovery
+    Example: python -m tests.search model --scope recovery
     """
     from tests.search.commands import model as module
 
@@ -131,7 +131,7 @@ def mutants(
 ) -> int:
     """Run mutation tests: inject known bugs, one at a time. Fail if the simulator does not find one.
 
-    Example: python -m tests.kit mutants --quick
+    Example: python -m tests.search mutants --quick
     """
     from tests.search.commands import mutants as module
 
@@ -144,4 +144,4 @@ def mutants(
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command line and return the exit code."""
-    return run_line(kit, "python -m tests.kit", arguments)
+    return run_line(kit, "python -m tests.search", arguments)

@@ -10,7 +10,7 @@ from importlib.machinery import ExtensionFileLoader
 from importlib.util import find_spec
 from pathlib import Path
 
-EXT = Path(__file__).parents[1] / "ext"
+EXT = Path(__file__).parents[2] / "ext"
 _BY_NAME = {path.stem: path for pattern in ("*.py", "*.pyx") for path in sorted(EXT.glob(pattern))}
 SOURCES = [path for name, path in _BY_NAME.items() if name not in ("__init__", "raw")]
 """What `setup.py` compiles."""

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-ROOT: Final = Path(__file__).resolve().parents[1]
+ROOT: Final = Path(__file__).resolve().parents[2]
 VARIABLE: Final = "EPAXOS_LEVEL"
 """The environment variable that names the level to pytest. Without it, any test may be skipped."""
 NOT_INHERITED: Final = (
@@ -69,7 +69,7 @@ def each_load(seeds: str) -> str:
 
 def operations(**seeds: str) -> str:
     """Return the command that runs the random test of operations, with these seeds for each of its loads."""
-    return " && ".join(f"python -m tests.kit operations --load {load} --seeds {each}" for load, each in seeds.items())
+    return " && ".join(f"python -m tests.search operations --load {load} --seeds {each}" for load, each in seeds.items())
 
 
 def fresh(count: int) -> str:

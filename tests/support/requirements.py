@@ -1,8 +1,8 @@
 """Print requirements of `pyproject.toml`, as pip takes them.
 
-    python tests/support/requirements.py EXTRA     # those of an extra; `pip install .[EXTRA]` would compile the product again
-    python tests/support/requirements.py tests     # each package that the tests import
-    python tests/support/requirements.py lowest    # the lowest allowed version of each of those
+    python -P tests/support/requirements.py EXTRA     # those of an extra; `pip install .[EXTRA]` would compile the product again
+    python -P tests/support/requirements.py tests     # each package that the tests import
+    python -P tests/support/requirements.py lowest    # the lowest allowed version of each of those
 
 `make test-lowest` installs the latter: a lower bound that no test ever runs with is a guess.
 """
@@ -13,7 +13,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-PROJECT = tomllib.loads(Path(__file__).parents[1].joinpath("pyproject.toml").read_text(encoding="utf-8"))["project"]
+PROJECT = tomllib.loads(Path(__file__).parents[2].joinpath("pyproject.toml").read_text(encoding="utf-8"))["project"]
 
 
 def of_extra(name: str) -> list[str]:

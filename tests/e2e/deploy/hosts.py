@@ -21,7 +21,7 @@ import yaml
 from epaxos.topology.lab.namespaces import batch, delete_all, socket_in
 from tests.conftest import WITHIN_S
 
-DEPLOY: Final = Path(__file__).resolve().parents[2] / "deploy"
+DEPLOY: Final = Path(__file__).resolve().parents[3] / "deploy"
 COMPOSE: Final = yaml.safe_load((DEPLOY / "compose" / "compose.yaml").read_text())["services"]
 NETEM: Final = yaml.safe_load((DEPLOY / "compose" / "netem.yaml").read_text())["services"]
 MANIFESTS: Final = {

@@ -15,7 +15,7 @@ from typing import Final
 from docs.generate import commands, examples
 from epaxos.cli.app import cli
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 
 SMALLER: Final = {
     "epaxos demo": "--seconds 1 --matrix mine.toml",
@@ -87,7 +87,7 @@ def _lines(block: str) -> list[str]:
 
 
 def _all() -> Iterator[str]:
-    beside_code = ROOT / "bench" / "soak" / "README.md", ROOT / "tests" / "scenarios" / "writing.md"
+    beside_code = ROOT / "tests/search/soak/README.md", ROOT / "tests/search/scenarios/writing.md"
     for page in (ROOT / "README.md", ROOT / "OLDER-RELEASES.md", *sorted((ROOT / "docs").rglob("*.md")), *beside_code):
         if page.name != "cli.md":  # generated from the help
             yield from of_page(page)

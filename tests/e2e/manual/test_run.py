@@ -26,7 +26,7 @@ from tests.e2e.pages import blocks, other_ports
 
 pytestmark = pytest.mark.e2e
 
-WRITING: Final = ROOT / "tests" / "scenarios" / "writing.md"
+WRITING: Final = ROOT / "tests/search/scenarios/writing.md"
 SITES: Final = ("CA", "VA", "IR")
 IN_A_LAB: Final = "epaxos topology (up|exec|status|measure|set|partition|heal|down)"
 WITH_A_DIRECTORY: Final = "epaxos (replica|inspect)"

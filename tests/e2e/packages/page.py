@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_ROOT: Final = Path(__file__).resolve().parents[2]
+_ROOT: Final = Path(__file__).resolve().parents[3]
 _HERE: Final = Path(__file__).parent
 
 PAGE: Final = _ROOT / "docs" / "reference" / "packages.md"

@@ -19,7 +19,7 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import config_new
 from epaxos.testing.fixtures import serve_object  # noqa: F401
 
-README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
+README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
 EPAXOS = (sys.executable, "-m", "epaxos")
 WITHIN_S = 300
 IS_WINDOWS = sys.platform == "win32"

@@ -21,7 +21,7 @@ from tests.search.bounds.generators import crossed_by_seeds
 from tests.search.bounds.watch import Watch, watch_all
 from tests.support.levels import ROOT
 
-_TABLE: Final = tomllib.loads((ROOT / "tests" / "bounds" / "crossings.toml").read_text())
+_TABLE: Final = tomllib.loads((ROOT / "tests" / "search" / "bounds" / "crossings.toml").read_text())
 UNWATCHED: Final = {name for names in _TABLE.pop("unwatched").values() for name in names}
 TESTS: Final = {name: f"{path}::{test}" for path, tests in _TABLE.items() for test in tests for name in tests[test]}
 """A test for each bound that seeds do not cross, or only by chance."""

@@ -1,1 +1,1 @@
-"""The work of each command of `python -m tests.kit`."""
+"""The work of each command of `python -m tests.search`."""

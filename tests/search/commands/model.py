@@ -1,4 +1,4 @@
-"""`python -m tests.kit model`: every state of small scopes, and random walks through larger ones."""
+"""`python -m tests.search model`: every state of small scopes, and random walks through larger ones."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _value(found: Found) -> dict[str, Any]:
 
 def _report(found: Found, path: Path, console: Console) -> None:
     assert found.violation is not None
-    where = f"python -m tests.kit model --scope {found.scope.name}"
+    where = f"python -m tests.search model --scope {found.scope.name}"
     text = scenario(found.scope.n, found.way, found.violation, slow_disk=found.scope.slow_disk, where=where)
     path.write_text(text)
     console.say(f"{found.scope.name}: {found.violation}; the way there, {len(found.way)} events, is in {path}")
@@ -80,7 +80,7 @@ def walk(*, n: int, count: int, first: int, seed: int, jobs: int, out: Path, con
             console.progress(f"{total.walks} of {count} walks, {total.walks / total.wall_s:.0f} a second")
     console.progress_done()
     if total.violation is not None:
-        where = f"python -m tests.kit model --walks 1 --replicas {n} --seed {seed} --first {total.number}"
+        where = f"python -m tests.search model --walks 1 --replicas {n} --seed {seed} --first {total.number}"
         path = out / f"walk-{n}-{seed}-{total.number}.txt"
         path.write_text(scenario(n, total.way, total.violation, slow_disk=total.slow_disk, where=where))
         console.say(f"walk {total.number}: {total.violation}; the way there, {len(total.way)} events, is in {path}")

@@ -1,4 +1,4 @@
-"""`python -m tests.kit mutants`: check that the simulator finds the bugs that it is meant to find."""
+"""`python -m tests.search mutants`: check that the simulator finds the bugs that it is meant to find."""
 
 from __future__ import annotations
 

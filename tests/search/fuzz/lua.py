@@ -26,7 +26,7 @@ from epaxos.kv.scripting.scripts import WITH_LIMIT
 from epaxos.packing import pack_commands
 from tests.search.fuzz.lua_programs import wild_program
 
-CORPUS: Final = Path(__file__).parents[1] / "e2e" / "lua_corpus.lua"
+CORPUS: Final = Path(__file__).parents[2] / "e2e" / "lua_corpus.lua"
 SCALE: Final = 100
 """Scripts get this fraction of their steps and bytes, so that endless ones take little time."""
 BUDGET_S: Final = 3.0

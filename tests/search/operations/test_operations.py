@@ -36,7 +36,7 @@ def test_a_seed_has_the_same_trace_in_another_process_and_restores_the_system() 
     def system() -> tuple[object, ...]:
         return trio.run, socket.socket, time.time_ns, os.urandom, sys.stdout, Path.cwd()
 
-    line = [sys.executable, "-m", "tests.kit", "operations", "--seed", "2", "--trace", "--json"]
+    line = [sys.executable, "-m", "tests.search", "operations", "--seed", "2", "--trace", "--json"]
     done = subprocess.run(
         line, capture_output=True, timeout=WITHIN_S, check=False, env=os.environ | {"PYTHONHASHSEED": "7"}
     )
@@ -189,7 +189,7 @@ def test_failed_seed_is_replayed_with_its_load(capsys: pytest.CaptureFixture[str
 
     monkeypatch.setattr("tests.search.operations.seeds.play_embedded", fail)
     assert cli.run(["operations", "--load", "embedded", "--seeds", "7..7"]) == 1
-    replay = capsys.readouterr().out.partition("replay one: python -m tests.kit ")[2].split()
+    replay = capsys.readouterr().out.partition("replay one: python -m tests.search ")[2].split()
     assert cli.run([*replay, "--json"]) == 1
     result = json.loads(capsys.readouterr().out)
     assert (result["seed"], result["load"], result["violation"]) == (7, "embedded", "planted")

@@ -14,7 +14,7 @@ from tests.mutants.by_seeds import Mutant, scenario_under
 
 pytestmark = pytest.mark.quick
 
-FOLDER = Path(__file__).resolve().parents[1] / "scenarios"
+FOLDER = Path(__file__).resolve().parent
 FILES = sorted(FOLDER.rglob("*.txt"))
 SUBMITTED = re.compile(r"^submit \w (\w+)", re.MULTILINE)
 

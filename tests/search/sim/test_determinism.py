@@ -13,7 +13,7 @@ from epaxos.testing.sim.seeds import MIX, Setting, run_seed, run_seeds
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SEEDS = (*{each.protocol: seed for seed, each in enumerate(MIX)}.values(), MIX.index(Setting("epaxos", 5)), 1218)
 """One at least of every protocol in the mix."""
 PROGRAM = """

@@ -12,7 +12,7 @@ from tests.support.modules import MODULES
 
 pytestmark = pytest.mark.thorough
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "OLDER-RELEASES.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md")]
 PAGES += [*ROOT.glob("tests/*/*.md"), *ROOT.glob("epaxos/*/*.md")]
 OF_THE_READER = {"visits.py", "tickets.py", "counter.py", "relay.py", "payments_1.py", "Job.due", "Order.note"}

@@ -11,7 +11,7 @@ import pytest
 from epaxos.protocols.registry import PROTOCOLS
 from tests.e2e.pages import blocks
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 DOCS: Final = ROOT / "docs"
 BESIDE_CODE: Final = (*ROOT.glob("bench/*/*.md"), *ROOT.glob("epaxos/*/*.md"))
 PAGES: Final = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/*/*.md"), *BESIDE_CODE])

@@ -17,16 +17,16 @@ from tests.mutants.by_seeds import MUTANTS
 
 pytestmark = pytest.mark.thorough
 
-REPOSITORY: Final = Path(__file__).resolve().parents[2]
+REPOSITORY: Final = Path(__file__).resolve().parents[3]
 _KIT: Final = (REPOSITORY / "epaxos" / "testing" / "README.md").read_text(encoding="utf-8")
 RULES: Final = (REPOSITORY / "docs" / "reference" / "rules.md").read_text(encoding="utf-8")
 RULES_AND_MISTAKES: Final = RULES + _KIT.partition("## Mistakes")[2]
-SCENARIOS: Final = (REPOSITORY / "tests" / "scenarios" / "README.md").read_text(encoding="utf-8")
+SCENARIOS: Final = (REPOSITORY / "tests/search/scenarios/README.md").read_text(encoding="utf-8")
 
 
 def _words() -> Iterator[str]:
     """Yield the comments and strings of the package, and the whole text of its compiled versions."""
-    for path in (*(REPOSITORY / "epaxos").rglob("*.py"), *(REPOSITORY / "tests" / "kit").rglob("*.py")):
+    for path in (*(REPOSITORY / "epaxos").rglob("*.py"), *(REPOSITORY / "tests/search/model").glob("*.py")):
         for token in tokenize.generate_tokens(io.StringIO(path.read_text(encoding="utf-8")).readline):
             if token.type in (tokenize.COMMENT, tokenize.STRING):
                 yield token.string

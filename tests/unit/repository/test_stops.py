@@ -19,7 +19,7 @@ import pytest
 from epaxos.errors import ConfigError, InvariantBroken, MachineError, StorageError
 from tests.support.modules import MODULES, imports
 
-PAGE: Final = (Path(__file__).parents[2] / "docs" / "reference" / "stops.md").read_text(encoding="utf-8")
+PAGE: Final = (Path(__file__).parents[3] / "docs" / "reference" / "stops.md").read_text(encoding="utf-8")
 CELLS: Final = re.findall(r"^\| `(.+?)` \|", PAGE, re.MULTILINE)
 QUOTES: Final = {quote.strip("` ") for cell in CELLS for quote in cell.split("`, `")}
 

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from tests.support import lines
 from tests.support.pairs import Pairs
 
-TESTS: Final = Path(__file__).parents[1]
+TESTS: Final = Path(__file__).parents[2]
 IMPORT: Final = re.compile(
     r"^\s*(?:from tests[\w.]*(?:\.| import (?:.*\W)?)|import tests[\w.]*\.)(test_\w+)", re.MULTILINE
 )
