@@ -1,7 +1,5 @@
 """The pages that are generated from the code: the reference, and the pictures of scenarios."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

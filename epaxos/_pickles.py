@@ -1,4 +1,4 @@
-"""Lets the pickles that users have stored find classes that have moved since. A pickle names the module of its class."""
+"""Lets stored pickles find the classes that have moved since. A pickle names the module of its class."""
 
 import sys
 from types import ModuleType
@@ -9,7 +9,7 @@ from epaxos.runtime.imports import on_first_use
 MOVED: Final = (
     ("config.cluster", "node.config.cluster", "Address Config LeaderConfig ObserveConfig ReplicaConfig"),
     ("config.limits", "node.config.limits", "LimitsConfig"),
-    ("config.security", "node.config.security", "LoginConfig TlsConfig UserConfig"),
+    ("config.security", "node.config.security", "LoginConfig Secret TlsConfig UserConfig"),
     ("embedding.changes", "objects.changes", "Call"),
     ("embedding.ready_made", "objects.ready_made", "ReplicatedCounter ReplicatedDict ReplicatedLock ReplicatedQueue"),
     ("sessions.stamps", "engine.sessions.stamps", "Applied"),

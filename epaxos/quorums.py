@@ -4,8 +4,6 @@
 f - 1, 2f + 1)`, `e <= f`).
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import NamedTuple
 

@@ -12,7 +12,7 @@ from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 from buffer cimport Buffer, buffer_append, buffer_extend, buffer_free, buffer_init
 
-from epaxos import cbor as pure
+from epaxos.runtime import cbor as pure
 
 cdef extern from "Python.h":
     int64_t PyLong_AsLongLongAndOverflow(object value, int *overflow) except? -1

@@ -3,7 +3,7 @@
 
 from cpython.dict cimport PyDict_SetItem
 
-from epaxos.kv.keyspace import members, stream, stream_ids
+from epaxos.kv.keyspace import member_table, stream, stream_ids
 
 cdef enum:
     HSET = 0x20
@@ -21,7 +21,7 @@ cdef enum Outcome:
 
 cdef object Hash = store.Hash, Set = store.Set, List = store.List, SortedSet = store.SortedSet, Stream = store.Stream
 cdef object unpack_args = operations.unpack_args
-cdef Py_ssize_t SMALL = members.SMALL
+cdef Py_ssize_t SMALL = member_table.SMALL
 
 
 cdef object need(state, Table values, Part at, kind):

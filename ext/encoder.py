@@ -10,8 +10,6 @@ its groups of items (`Form.width`), in which each group mixes its items in order
 no defence against an attacker. Replicas compare it, so it never changes within a cluster version.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping

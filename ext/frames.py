@@ -2,8 +2,6 @@
 # cython: binding=False, auto_pickle=False, infer_types=True
 """Writes and reads the frames of messages. `epaxos/net/frames.py` has their format, and the control frames."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import cython

@@ -2,8 +2,6 @@
 # cython: binding=False, auto_pickle=False, infer_types=True
 """The codec of messages, and the checks of their frequent kinds of fields. `epaxos/messages.py` declares them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -2,8 +2,6 @@
 # cython: binding=False, auto_pickle=False, infer_types=True
 """The loops over packed commands: over their entries for `epaxos/packing.py`, and over their arguments and results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -2,8 +2,6 @@
 # cython: binding=False, auto_pickle=False, infer_types=True
 """The loops over the records of a write batch. `epaxos/storage/wal.py` has the format that they write."""
 
-from __future__ import annotations
-
 import cython
 
 from epaxos.runtime.checksum import crc32

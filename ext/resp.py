@@ -10,8 +10,6 @@ Plain commands (by `Shape`) and a SET with an expiry time are packed from where 
 `plan` decides about all others, and about everything that is wrong.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import cython

@@ -4,8 +4,6 @@
 latencies that no implementation of a protocol can beat. `epaxos topology` prints both.
 """
 
-from __future__ import annotations
-
 from epaxos.topology.files import builtin_names, load
 from epaxos.topology.matrix import Matrix
 

@@ -1,7 +1,5 @@
 """`epaxos topology`: matrices, their bounds, and labs that emulate their regions."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ The formulas assume a client beside its replica and no processing time, so no im
 faster. The quorum sizes come from `epaxos.quorums`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The formats are described in `docs/reference/topology.md`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

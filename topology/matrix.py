@@ -1,7 +1,5 @@
 """A region matrix: the sites of a cluster and the round trips between them, in integer microseconds."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Sequence

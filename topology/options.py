@@ -1,7 +1,5 @@
 """Options that several commands of `epaxos topology` share."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import click

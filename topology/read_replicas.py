@@ -4,8 +4,6 @@ A read replica answers stale reads, and rejects all other commands. It is in no 
 the latency of stale reads only, which is the round trip to the nearest replica of either kind.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A matrix from a table of round trips: a square, a triangle, or one pair of sites a row."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import unicodedata

@@ -4,8 +4,6 @@ A title is *understood* if all its words speak of round trips, as in `avg_rtt (m
 or a unit. One word of any other title proves nothing: think of `avg_jitter_ms`, or of `Region(s)`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Each figure is the median of several runs, in which the replicas are loaded in t
 equal values, and counters must match the number of increments.
 """
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import subprocess

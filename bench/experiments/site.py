@@ -1,7 +1,5 @@
 """An existing cluster: the load of one of its sites (`epaxos bench site`), and its round trips (`bench matrix`)."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ Each client is a closed loop with one command in flight, and every replica has c
 machine and the rates depend on it, so the CPU time of a command says more.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Annotated, Any, Final

@@ -4,8 +4,6 @@ A cell starts the replicas, checks the links, warms up, loads, reads the status 
 demo is one cell and `compare` is many. No process is left, whatever ends the cell.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

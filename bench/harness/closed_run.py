@@ -4,8 +4,6 @@ For each load the system starts on empty data, and is stopped afterwards: the he
 the cost of the next.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple

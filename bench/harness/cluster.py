@@ -4,8 +4,6 @@ Each process has a session of its own. So Ctrl-C in the terminal reaches only th
 order. Each process exits with its parent, so that `kill -9` of the parent leaves none.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import secrets

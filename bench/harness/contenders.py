@@ -4,8 +4,6 @@ Each runs with the most durable setting that it has. etcd syncs by default, Redi
 PySyncObj has a journal file, which it does not sync.
 """
 
-from __future__ import annotations
-
 import abc
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The disks of a comparison in virtual time: the latency of a sync, and its rare stalls."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ in flight, and answers with a line of JSON on stdout. It ends at the end of stdi
 This file also runs with earlier releases, so it uses public names only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

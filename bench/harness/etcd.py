@@ -1,7 +1,5 @@
 """Cells of a real etcd, with members in the regions of a lab. They show whether our Raft is a fair baseline."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

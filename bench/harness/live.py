@@ -1,7 +1,5 @@
 """Access to one replica of an existing cluster, with the TLS and the login of its `cluster.toml`."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Sequence

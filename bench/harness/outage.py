@@ -4,8 +4,6 @@ The script is the same for every protocol: a quiet phase; one site dead; back; t
 protocol has none; back. All phases have the same length.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

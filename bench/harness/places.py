@@ -1,7 +1,5 @@
 """The place of the replicas: the regions of a lab if this machine can have one, else its loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

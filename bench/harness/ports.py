@@ -5,8 +5,6 @@ demos or benchmarks could meanwhile choose the same port and talk to each other'
 a block of TCP ports, by holding the UDP port at its start. The system ends the reservation with the process.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

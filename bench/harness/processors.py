@@ -1,7 +1,5 @@
 """The load of this machine's CPUs. If they have no time left, latencies contain the wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path

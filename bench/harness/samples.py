@@ -1,7 +1,5 @@
 """The raw data of a comparison: a CSV file with a row for each measured command (`epaxos bench compare --samples`)."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Mapping
 from heapq import merge

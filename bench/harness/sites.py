@@ -3,8 +3,6 @@
 The bounds are computed from the protocol and the matrix alone (`topology.bounds`).
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 

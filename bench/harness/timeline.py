@@ -4,8 +4,6 @@ The input is the outcome of each command, in real or in virtual time. Times are 
 of the measurement. Negative ones belong to the warm-up.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

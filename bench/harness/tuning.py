@@ -5,8 +5,6 @@ trips, and etcd advises at least ten. Tuned, it is two: an election takes two ro
 so a shorter timeout could end before the election does.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.engine.submission import Limits

@@ -5,8 +5,6 @@ nearest other replica for good, and send their unanswered commands again. From t
 to that replica. Its latency counts from the time at which it was first due.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The script of `outage` with whole engines in virtual time: the protocol alone, the same on every machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -6,8 +6,6 @@ does. One thread and one epoll serve all connections. The load uses the same CPU
 encoded beforehand, and `Closed.load_us` is the cost of one.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

@@ -1,7 +1,5 @@
 """The writes of a trace that EPaxos would schedule as contended, by a model of its rule (`hot_keys/contention.py`)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

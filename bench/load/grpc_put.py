@@ -3,8 +3,6 @@
 The headers of replies are not decoded: a reply with a message is a success.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A closed-loop load of SET commands through the native client."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from itertools import cycle

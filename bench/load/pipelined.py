@@ -9,8 +9,6 @@ commands stand for independent clients, so each connection begins with `EPAXOS U
 order: a slow command delays the replies behind it.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from array import array

@@ -1,7 +1,5 @@
 """A connection to a replica's Redis front end with one command at a time."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import hiredis

@@ -1,7 +1,5 @@
 """The commands of an open-loop load and their send times, drawn beforehand. `bench.load.open_loop` sends them."""
 
-from __future__ import annotations
-
 import enum
 import math
 from bisect import bisect

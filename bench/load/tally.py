@@ -1,7 +1,5 @@
 """The outcomes of the commands of a load, and their percentiles."""
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections import Counter

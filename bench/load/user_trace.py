@@ -1,7 +1,5 @@
 """A user's own workload: a CSV file with a row for each command, which `epaxos bench compare --trace` replays."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """The values that loads write. They are random, since long links would compress a repeated value to almost nothing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import cache

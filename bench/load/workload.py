@@ -4,8 +4,6 @@ A schedule first writes the keys that will be read, then warms up, then runs one
 Time 0 is the start of the first seed. Earlier commands are not measured.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

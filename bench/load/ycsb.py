@@ -4,8 +4,6 @@ YCSB draws among ten billion items, and hashes the item onto the records. So the
 commands, however many records there are. Zipf over 10,000 records would give it 10 %, and six times the conflicts.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 EXPONENT: Final = 0.99

@@ -1,7 +1,5 @@
 """Charts as data, and their drawing by matplotlib, which is optional."""
 
-from __future__ import annotations
-
 import csv
 import html
 import io

@@ -1,7 +1,5 @@
 """The section of a report about latency."""
 
-from __future__ import annotations
-
 import html
 import textwrap
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The findings of a comparison as sentences and tables, shared by the terminal, the report and the manual."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections import Counter

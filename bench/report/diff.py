@@ -1,7 +1,5 @@
 """The changes between two results of the same kind: `epaxos bench diff OLD.json NEW.json`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

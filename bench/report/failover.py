@@ -1,7 +1,5 @@
 """The section of a report about failover."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterator, Sequence
 from statistics import median

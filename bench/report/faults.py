@@ -1,7 +1,5 @@
 """The table of `bench contention --each-victim`: the longest waits while each site in turn has a fault."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final

@@ -4,8 +4,6 @@ Up to format 2, `p50` of reads or writes was the mean of the sites' medians. The
 and writes together, so a cell that has both kinds gets none.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from epaxos.bench.load.workload import YCSB

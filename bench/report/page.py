@@ -1,7 +1,5 @@
 """HTML parts that all sections of a report use."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The section of a report about other systems."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterator
 from typing import Any, Final

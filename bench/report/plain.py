@@ -1,7 +1,5 @@
 """The metrics and the report section of an experiment that defines none of its own."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterator
 from typing import Any, NamedTuple

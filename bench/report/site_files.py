@@ -3,8 +3,6 @@
 Saturation is noticed only on the machines that ran the load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final

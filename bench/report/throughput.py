@@ -1,7 +1,5 @@
 """The section of a report about throughput."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from epaxos.bench.report.charts import Chart, Series

@@ -1,7 +1,5 @@
 """Starts a cluster whose replicas run as if each had a host of its own, and gives the benchmark their clock."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import shutil

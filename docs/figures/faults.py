@@ -1,7 +1,5 @@
 """The published table of faults, from its raw result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import Final

@@ -1,7 +1,5 @@
 """The figures of the slow clock, which models a host for each replica, and the check of that model on real cores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

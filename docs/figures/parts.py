@@ -1,7 +1,5 @@
 """The measurements behind the published figures."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from typing import Final, NamedTuple

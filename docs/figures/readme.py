@@ -1,7 +1,5 @@
 """The figures of the README: a few of the results page, each with its load."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The tables of the results page. Each function takes a raw result, and yields a table and how it was measured."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The tables of verdicts on the results page: the figures at which EPaxos wins against Raft, ties and loses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The pages link to source files and to the README, which lie outside `docs/`, and
 site gets a copy of each file that a page links to, so it works wherever it is served.
 """
 
-from __future__ import annotations
-
 import html
 import os
 import posixpath

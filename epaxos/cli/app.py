@@ -1,7 +1,5 @@
 """The command `epaxos`. A command imports its modules only when it runs, so that `--help` answers at once."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import platform

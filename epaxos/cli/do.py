@@ -1,7 +1,5 @@
 """Send one command to a replica, and show its reply."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,8 +1,6 @@
 """`epaxos inspect`: what a data directory holds, and whether it is intact. Its replica must not run. Nothing
 is changed."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

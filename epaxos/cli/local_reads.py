@@ -1,7 +1,5 @@
 """`epaxos local-reads`: show the lease table with the state of each leaseholder, or have a voter change it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

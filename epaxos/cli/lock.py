@@ -1,7 +1,5 @@
 """Run a command of the system while a lock of the cluster is held."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence

@@ -3,8 +3,6 @@
 The snapshot stays on the disk until the fetched one replaces it, so a reset can be undone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """`epaxos scrub`: have running replicas check their disks, and wait for what they find."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Print the changes of keys as they happen."""
 
-from __future__ import annotations
-
 from epaxos.client import Client
 from epaxos.node.config import Config
 from epaxos.runtime.terminal.console import Console

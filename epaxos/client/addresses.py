@@ -4,8 +4,6 @@ The addresses of the file come first, and are never dropped: they may be tunnels
 are out of reach. After them come the addresses that the cluster has advertised.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.client.login import Identity

@@ -1,7 +1,5 @@
 """A step that several tasks need, such as making a connection or opening a session."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from copy import copy
 

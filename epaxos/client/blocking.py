@@ -1,7 +1,5 @@
 """Which commands may wait for an element. The replicas' parser decides, since a key may be named like an option."""
 
-from __future__ import annotations
-
 from epaxos.client.link import Word, to_bytes
 from epaxos.command import Command
 from epaxos.kv.parse.command_table import TABLE

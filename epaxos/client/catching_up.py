@@ -1,7 +1,5 @@
 """`caught_up`: waits until a consumer of the log, which may be another process, has handled the writes so far."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial

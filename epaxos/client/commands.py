@@ -3,8 +3,6 @@
 Keys and values are bytes, or text that is sent as UTF-8. Values come back as bytes, or None if there is none.
 """
 
-from __future__ import annotations
-
 import abc
 import math
 from collections.abc import Mapping

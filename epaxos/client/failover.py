@@ -5,8 +5,6 @@ connection. A little later it also probes all other replicas. It fails over if a
 does not. `docs/decisions/store.md` gives the reasons.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ lookup goes on after the attempt that began it, and the next attempts use its la
 cached.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from contextvars import copy_context

@@ -7,8 +7,6 @@ the read goes to `Client.execute` as if it were new. That is safe, since a read 
 A client opens it after several quick reads in a row. So a client whose reads cross an ocean never has one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -4,8 +4,6 @@ Commands do not reach the connection in that order. A write may first wait for i
 resumes the tasks that wake together in any order. So an ordered connection sends commands by their tickets.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A watcher has a connection of its own, to one replica. When that connection is l
 that the watcher has not heard of. So the first change on each connection names no key: everything may be different.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

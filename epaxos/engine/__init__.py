@@ -4,8 +4,6 @@ The shell and the simulator drive it through `Engine.turn`. No module here opens
 waits. docs/explanation/architecture.md has a diagram of the parts, and follows one write through them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from epaxos.runtime.imports import on_first_use

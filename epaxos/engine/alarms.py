@@ -5,8 +5,6 @@ turn finds out by one comparison that no part is due. The driver wakes at that e
 forgotten.
 """
 
-from __future__ import annotations
-
 from epaxos.protocols.interface import NEVER
 
 

@@ -12,8 +12,6 @@ shows that by a jump. The peers' readings are discarded then, and their next pin
 `Engine` passes the readings in, and asks for the time in each turn. `Preflight` asks for the skew of each voter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from types import MappingProxyType
 from typing import Final

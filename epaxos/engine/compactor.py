@@ -14,8 +14,6 @@ ended for as long as `limits.log_bytes` takes to fill. If that epoch's records w
 passed all of them, the disk would hold twice that limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

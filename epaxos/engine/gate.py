@@ -15,8 +15,6 @@ write batches itself (`BatchSeq`), since they also carry the engine's records an
 acknowledged write batch back to the protocol's sequence number.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The turn in progress: its time, and the messages, events and records that the engine's parts add to it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from epaxos.engine.apply.applied_log import SCC_BITS

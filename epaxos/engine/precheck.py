@@ -8,8 +8,6 @@ The *backlog* is the size of the writes that wait for the disk. At 100 % the sto
 effect once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import MAX_ENTRIES, Command, is_barrier, is_opening

@@ -1,7 +1,5 @@
 """The Redis commands that build a value again under a key that does not exist."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import groupby

@@ -3,8 +3,6 @@
 Every replica runs every write, so a slow write of any site is in the log of each. A slow read is only where it ran.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import deque

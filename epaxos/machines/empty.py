@@ -1,7 +1,5 @@
 """The machine of an engine that reads its log without computing the state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from epaxos.command import Batch

@@ -5,8 +5,6 @@ checks of `InForce.admit` guard the state, and rely on nothing that replicas kno
 sees to it that there is always a way forward.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable
 from contextlib import suppress

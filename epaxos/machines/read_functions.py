@@ -5,8 +5,6 @@ query executes, `HostedMachine` calls the function in its place. Other replicas 
 every query whose client is elsewhere. So a token need only be unique among the reads of one running replica.
 """
 
-from __future__ import annotations
-
 import decimal
 from collections.abc import Callable, Iterable
 from contextvars import copy_context

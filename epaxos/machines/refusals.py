@@ -5,8 +5,6 @@ A plain `Refused` is its text in UTF-8. A subclass is `_NAMED`, and then CBOR [t
 own, so that one which cannot be encoded costs no other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final

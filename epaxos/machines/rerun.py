@@ -4,8 +4,6 @@ A refusal spells out a token for the one change that it has found. So the variab
 stays set. It is a variable, and no argument, since the code may be an image that nobody can edit, as in a rollback.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from typing import Final

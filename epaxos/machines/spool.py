@@ -4,8 +4,6 @@ They wait in a file while the disk has room, and otherwise in memory. The file c
 database, whose own file never shrinks. Without the memory, a disk that was once full would never take a snapshot again.
 """
 
-from __future__ import annotations
-
 import errno
 import marshal
 import os

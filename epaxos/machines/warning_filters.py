@@ -4,8 +4,6 @@ Say that only CA runs with `-W error`. A DeprecationWarning within a write would
 IR apply it. `catch_warnings` would change the filters of all threads, so a filter that matches by thread is used.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from threading import get_ident

@@ -10,8 +10,6 @@ link's meter and the copies of a lossy link all count the bytes that really trav
 nothing about any other message (SECURITY.md).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.errors import ProtocolError

@@ -4,8 +4,6 @@ For as long as the child lived, a restart would find the ports in use, and the o
 see no end.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from contextlib import suppress

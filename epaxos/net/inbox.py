@@ -4,8 +4,6 @@ The links and the driver put inputs, and the driver takes them all for the next 
 never drops or refuses an input. It is bounded by backpressure: inbound connections stop reading while it is full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from epaxos.engine.turn import Input

@@ -1,11 +1,9 @@
 """The send queue of one connection: frames in order, bounded in bytes, each due a fixed delay after it was put.
 
-Each `Peer` has an outbox, which `node/peers/links.py` fills and `node/peers/connections.py` drains. An outbox never blocks and
-never reorders. It drops the frames that it cannot take, and the protocols retransmit. The delay is 0 unless a longer
-link is emulated.
+Each `Peer` has an outbox, which `node/peers/links.py` fills and `node/peers/connections.py` drains. An outbox never
+blocks and never reorders. It drops the frames that it cannot take, and the protocols retransmit. The delay is 0 unless
+a longer link is emulated.
 """
-
-from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A system call leaves the CPU's caches cold for the interpreter. So the loop make
 results afterwards. No socket may block.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Protocol as Interface

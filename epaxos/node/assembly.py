@@ -4,8 +4,6 @@
 code reaches a part through the driver.
 """
 
-from __future__ import annotations
-
 import abc
 import random
 from collections.abc import Collection, Iterator, Mapping
@@ -353,7 +351,7 @@ class Parts(abc.ABC):
         return self.engine.time_ms(Now(self.now_us(), self._wall_us()))
 
     def reload(self, config: Config) -> None:
-        """Switch to a reloaded configuration, which may differ only in the settings that `node/config/reload.py` allows."""
+        """Switch to a reloaded configuration, which may differ only as `config/reload.py` allows."""
         self.config = config
         self.membership.settings = SharedSettings(config)
         self.exposure.reload(config)

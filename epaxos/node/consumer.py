@@ -4,8 +4,6 @@ A reader asks for the current driver at each step, so it continues across a rest
 driver while it waits: that would keep the old incarnation's state in memory.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import math

@@ -9,8 +9,6 @@ hands the write batch to the store. The store reports back with the input `Synce
 run only between turns. Commands that arrive during one turn are batched in the next.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -3,8 +3,6 @@
 The volume is opened before the driver starts, and closed only after the driver has stopped.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Lets one task read the end of the log for all followers of keys, and wake those that have something to read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

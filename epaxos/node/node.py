@@ -8,8 +8,6 @@ must fetch one, since a running state machine is never reloaded. The next one th
 Without a factory, the first incarnation that has used the machine is the last that serves.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import math

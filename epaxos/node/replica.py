@@ -1,7 +1,5 @@
 """The public handle of a running replica. `node/` does the work."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial

@@ -14,8 +14,6 @@ link, and an older release relies on nobody. Replicated objects hold their calls
 so does a machine with `save`: its next release could not replay a write that has missed the last snapshot.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

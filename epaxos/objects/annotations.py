@@ -5,8 +5,6 @@ by the annotations of its items: `dict[str, int] | None` is `[["dict", [["str"]]
 is empty for a class that no stored value has, such as `Sequence`. A tuple of any length ends with None.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -11,8 +11,6 @@ The later kinds are looked up when a value or a stored name first needs them. So
 name means does not depend on the modules that a process happens to have imported.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

@@ -4,8 +4,6 @@ To encode the state twice would cost each read too much. So all reads are checke
 attributes, and only some for their content. A change that is missed shows when the replicas compare their snapshots.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -7,8 +7,6 @@ The command also carries the proposer's signatures, for a later release of the c
 A signature is a CBOR array with `[name, kind, default, annotation]` for each parameter.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Mapping, Sequence

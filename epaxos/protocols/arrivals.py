@@ -3,8 +3,6 @@
 `engine/snapshot/fetch.py` and `protocols/epaxos/catchup.py` size their windows with it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -3,8 +3,6 @@
 It is a measurement only, so safety never depends on it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 HANG_US: Final = 500_000

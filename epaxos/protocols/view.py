@@ -4,8 +4,6 @@ The scenario runner knows no protocol. It asks the view that the registry names 
 event, and prints the rows that changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import ClassVar, NamedTuple, Protocol as Interface
 

@@ -4,8 +4,6 @@ A compiled module is used if it was built, unless `EPAXOS_PURE=1` is set. Most h
 otherwise interprets. The others have a twin in Python that passes the same tests, and `choose` picks one of the two.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 from functools import cache

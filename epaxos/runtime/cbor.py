@@ -5,8 +5,6 @@ from them. So the result consists of `int` (64 bits and a sign), `bool`, `None`,
 `dict`, nested a few levels deep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The shell and the links read the time here, so that tests can run them in virtua
 driver passes both times to each turn.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -8,8 +8,6 @@ So other devices are read at a bounded rate, and the monotonic clock fills the g
 every turn. A gap would void its protection, since the reads that have queued during a pause come in the first turn.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The one measure of how much a directory has free. `engine/space.py` judges it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """How public names are found: on first use, and by entry points."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Mapping

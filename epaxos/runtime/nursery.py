@@ -4,8 +4,6 @@ The driver, the client port and the clients run background tasks in it, so that 
 around their blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """An auto-reset event, with which synchronous code wakes a task that waits in a loop."""
 
-from __future__ import annotations
-
 import trio
 
 

@@ -5,8 +5,6 @@ The program runs on meanwhile. A second SIGTERM ends it at once. So does a metho
 loop that the program blocks, or a lack of threads.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The view of a file that no replica has written, from which `save_state` makes the first backup of a cluster."""
 
-from __future__ import annotations
-
 import sqlite3
 import warnings
 from collections.abc import Iterator

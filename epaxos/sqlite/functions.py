@@ -1,7 +1,5 @@
 """Functions of time and chance that follow a command's head. They replace SQLite's, also in defaults and triggers."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import sqlite3

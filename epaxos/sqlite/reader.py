@@ -1,7 +1,5 @@
 """Runs a slow query alongside the replica's loop, on a read-only connection that sees what the file has committed."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from pathlib import Path

@@ -5,8 +5,6 @@ A command of `run` has the hash of its release in front. An older one has nothin
 the one in force for each version, since that has decided which older commands took effect.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final

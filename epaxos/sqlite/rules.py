@@ -1,7 +1,5 @@
 """Judges a statement by its text alone. The authorizer could not: it also sees the statements of virtual tables."""
 
-from __future__ import annotations
-
 import re
 from itertools import islice, takewhile
 from typing import Final

@@ -4,8 +4,6 @@ The engine, the protocols and the store raise them when they read their records.
 only for their keys, so `scan_garbage` goes past damage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Protocol as Interface

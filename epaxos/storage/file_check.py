@@ -5,8 +5,6 @@ its free list is wrong. So the verifier of the `lmdb` package, which maps nothin
 checked here, since a replica may start with a damaged value that it does not need.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -5,8 +5,6 @@ it, so the records may be ahead of that file, but never behind it. A disk's prog
 of its newest write batch in the WAL (`wal.py`). These numbers continue through all incarnations.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from pathlib import Path

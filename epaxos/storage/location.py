@@ -4,8 +4,6 @@ The program may change its working directory, which breaks a relative path. A de
 which breaks an absolute path. A `Location` uses the path that still leads to the same directory.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from epaxos.runtime import system

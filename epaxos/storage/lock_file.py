@@ -7,8 +7,6 @@ scrub, from being reused. The data directory has a lock of its own, which keeps 
 Elsewhere the lock file stays on the disk, so that a tool such as `mdb_copy` can read a running table.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from pathlib import Path

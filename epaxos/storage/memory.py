@@ -9,8 +9,6 @@ number and reads no clock, so a seed that chooses the syncs and crashes replays 
 The table stores no checksums. A record fails its check only after a call of `damage`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator

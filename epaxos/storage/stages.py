@@ -13,8 +13,6 @@ The WAL never overwrites a write batch that the table lacks. So a full WAL slows
 The real store (`wal_store.py`) and the simulator's disk (`memory.py`) do the writing, and report it to `Stages`.
 """
 
-from __future__ import annotations
-
 import copy
 from bisect import bisect_left, insort
 from collections import deque

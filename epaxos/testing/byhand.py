@@ -5,8 +5,6 @@ ship, with any protocol of the registry. The disks lose what was not synced. If 
 simulator (`sim`).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

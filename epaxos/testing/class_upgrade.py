@@ -3,8 +3,6 @@
 The new class takes over from a snapshot of the old one, and runs none of its calls. Each replica migrates by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from random import Random

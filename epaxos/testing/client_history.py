@@ -12,8 +12,6 @@ command and returns the reply. The load makes histories that can be judged: its 
 before its history becomes too long.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

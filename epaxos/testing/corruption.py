@@ -1,7 +1,5 @@
 """Damaged records for simulated replicas. The engine reads through `CorruptLog`, and the invariants read the disk."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

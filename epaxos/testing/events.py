@@ -4,8 +4,6 @@ The simulator's event trace and the model's counterexamples are lists of them. `
 a list, and `scenarios.replay` plays it under an invariant.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from epaxos.ids import InstanceId, ReplicaId

@@ -1,7 +1,5 @@
 """A plugin of pytest. Name it in `conftest.py`: `pytest_plugins = ["epaxos.testing.fixtures"]`."""
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from collections.abc import Callable, Iterator

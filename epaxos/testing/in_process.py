@@ -1,7 +1,5 @@
 """`cluster`: whole replicas in one process, without sockets or files, for the tests of a program around them."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future

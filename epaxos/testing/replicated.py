@@ -1,7 +1,5 @@
 """Checks whether a replicated class can be replicated, by the checks of `machines.py`."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import gc

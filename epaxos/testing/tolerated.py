@@ -12,8 +12,6 @@ The random test of operations (`operations/`) runs no invariants of the simulato
 - Reordered and rejected writes in a state that `epaxos recover` has salvaged from a minority. It says so.
 """
 
-from __future__ import annotations
-
 import enum
 
 

@@ -5,8 +5,6 @@ model covers the protocol: the replica asks at a bounded rate, and no command of
 not cover the disk reads of old decisions, which that rate bounds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass

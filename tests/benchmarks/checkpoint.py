@@ -3,8 +3,6 @@
 A checkpoint conflicts with every command, so under EPaxos it delays the commands in flight at all sites.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ moment after its first commit. Two times count from there: until the next leader
 commits. From then on commands are answered again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, Final

@@ -4,8 +4,6 @@ Such a machine gets its checkpoints by time (`engine/snapshot/comparisons.py`). 
 so this module runs all of `open_replica`. Links have no jitter, and saving the state takes no time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from itertools import count, permutations

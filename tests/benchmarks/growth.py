@@ -3,8 +3,6 @@
 A closed loop overwrites the same keys again and again. Between two slices of it each replica is looked at.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from functools import partial

@@ -6,8 +6,6 @@ a leader that is where execution may starve: what is decided depends on what is 
 Scheduling is off (`limits.hold_ms = 0`): this is the bound for batches that cannot be scheduled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, Final

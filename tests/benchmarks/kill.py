@@ -8,8 +8,6 @@ The history of the shared keys must be linearizable. Every counter must have the
 between the acknowledged increments and those plus the unknown ones.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import asdict, dataclass, field

@@ -11,8 +11,6 @@ majority while it runs alone, and at each replica once all have started.
 The control run has a store that leaves out every sync. It must lose data, or the test would prove nothing.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -10,8 +10,6 @@ The init script of `powercut` runs this as the machine's only program. It writes
     dead SITE                 a replica has ended by itself
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Awaitable, Callable, Sequence

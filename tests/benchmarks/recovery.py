@@ -5,8 +5,6 @@ were proposed or as a Nop, and execute them. The bound is three of the longest r
 moment at which the peers notice the crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from random import Random

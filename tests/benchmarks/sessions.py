@@ -4,8 +4,6 @@ Every native client increments its own counter and a shared one alternately, and
 the end the value of a counter lies between the successful increments and those plus the unknown ones.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import asdict, dataclass, field

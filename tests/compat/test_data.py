@@ -1,7 +1,5 @@
 """Data directories of every released format version open whole, and their replicas go on."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

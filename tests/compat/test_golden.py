@@ -4,8 +4,6 @@ A change of these bytes is a change of the version. `EPAXOS_REWRITE_GOLDEN=1 pyt
 the file anew, for bytes that are added.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from pathlib import Path

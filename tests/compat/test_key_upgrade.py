@@ -1,7 +1,5 @@
 """The rolling upgrade of a cluster with `peer_key` from 0.13.0, whose client port does not speak that key's TLS."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

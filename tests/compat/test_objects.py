@@ -1,7 +1,5 @@
 """Older calls of a replicated object give the state that their release gave."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

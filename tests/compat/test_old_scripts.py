@@ -1,7 +1,5 @@
 """At an earlier cluster version, a script does exactly what the release of that version does, step for step."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

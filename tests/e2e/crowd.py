@@ -1,7 +1,5 @@
 """Clients of real processes that share keys, and record what they see."""
 
-from __future__ import annotations
-
 from random import Random
 
 import trio

@@ -1,7 +1,5 @@
 """A way to a replica that loses one reply: the command has taken effect, and its client cannot know."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

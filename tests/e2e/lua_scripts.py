@@ -1,7 +1,5 @@
 """Random small scripts in Lua, and chosen ones, for a comparison with Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Final

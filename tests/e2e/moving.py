@@ -1,7 +1,5 @@
 """A Redis server and a replica, for the tests of `epaxos import`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Pages that are run as they are printed: the blocks of a page, and a shell that types what is in them."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -4,8 +4,6 @@ A small library (`redis_clock.c`) puts it in the place of the system's. libfaket
 for the time before that library is ready.
 """
 
-from __future__ import annotations
-
 import mmap
 import subprocess
 from pathlib import Path

@@ -4,8 +4,6 @@ What may differ is listed in `DIFFERENCES`, as in docs/reference/redis-differenc
 meet the first six of them only.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

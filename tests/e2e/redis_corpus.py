@@ -1,7 +1,5 @@
 """Chosen cases: what random commands do not meet often enough."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

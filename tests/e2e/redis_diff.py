@@ -3,8 +3,6 @@
 First one replica and Redis share a clock that the test moves, so that ends of keys pass. Then each has its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import AsyncIterator

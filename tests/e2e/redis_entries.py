@@ -1,7 +1,5 @@
 """Random commands on streams, with ids of their own: both servers have to give entries the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Random commands for two servers that have one clock: the ends of keys pass between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -3,8 +3,6 @@
 They are plain blocking sockets: a comparison runs in one thread, one request after the other.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ They are not in its wheel, nor in this repository: `python -m tests.e2e.redis_py
 this environment, as the release check does, and the tests run them from there. `redis_py.txt` says which of them apply.
 """
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Random commands, mostly meaningful, some wrong in every way there is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Real replicas that delete their logs, and one that was away meanwhile."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

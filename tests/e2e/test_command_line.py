@@ -1,7 +1,5 @@
 """The command line against running replicas: real processes, and what a shell script sees of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

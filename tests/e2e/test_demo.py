@@ -3,8 +3,6 @@
 Everything a run starts has the test's own directory on its command line, which is how what is left would be found.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

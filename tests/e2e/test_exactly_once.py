@@ -1,7 +1,5 @@
 """Increments through real replicas that are killed: every counter is what its clients were told."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -3,8 +3,6 @@
 The tests hold the times that the page promises, so they run alone. With `-s`, they print each client's time.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The clients for asyncio and for programs without an event loop, against a real replica."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

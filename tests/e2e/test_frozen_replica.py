@@ -1,7 +1,5 @@
 """A replica's process is stopped, while its kernel still accepts connections and data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

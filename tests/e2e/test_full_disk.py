@@ -1,7 +1,5 @@
 """Replicas on file systems of their own, which fill up all at once."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

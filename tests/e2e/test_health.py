@@ -1,7 +1,5 @@
 """`epaxos health` and the manual's rolling restart, on real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

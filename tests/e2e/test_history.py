@@ -1,7 +1,5 @@
 """Clients of real processes, across a kill and across changes of the protocol: their history is linearizable."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

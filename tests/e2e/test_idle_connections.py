@@ -1,7 +1,5 @@
 """Ten thousand connections that do nothing, at a real replica: little memory each, and everyone else served."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

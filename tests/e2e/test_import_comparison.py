@@ -1,7 +1,5 @@
 """The verdict of `epaxos import` on a generated table of keys, whose type, value and TTL differ between the sides."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from itertools import product

@@ -1,7 +1,5 @@
 """Labs for real: namespaces, packets that take their time, links that change, and nothing left behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Local reads with real processes: the page of the manual, and a holder that is frozen and cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack, ExitStack, suppress

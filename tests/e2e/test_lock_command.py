@@ -1,7 +1,5 @@
 """`epaxos lock` with real processes: arguments, signals, the process group and the terminal."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Copies on the kernel's TCP: a link that loses packets gets them, and a clean or a full one does not."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

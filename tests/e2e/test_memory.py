@@ -1,7 +1,5 @@
 """Real replicas whose memory fills up, and the end of a process that cannot go on."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """`epaxos import` and `epaxos export`, between real Redis servers and a replica. The `redis-server` of PATH is used."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

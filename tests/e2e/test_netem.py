@@ -4,8 +4,6 @@ It runs before everything else on the machine, so that its clocks are true howev
 what a command costs there is told apart from what its links cost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

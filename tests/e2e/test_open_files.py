@@ -1,7 +1,5 @@
 """A replica that may open few files, and clients that would take them all."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

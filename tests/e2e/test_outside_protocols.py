@@ -1,7 +1,5 @@
 """The protocols of the page and of `examples/`, installed by pip, and used through the command line."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

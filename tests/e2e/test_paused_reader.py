@@ -1,7 +1,5 @@
 """A replica whose log goes to a pager that is left open."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import signal

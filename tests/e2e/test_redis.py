@@ -1,7 +1,5 @@
 """What a replica answers, against a Redis server that is told the same."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Clients that people use, as they come, against three replicas."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import AsyncIterator, Callable

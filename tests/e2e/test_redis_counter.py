@@ -1,7 +1,5 @@
 """One counter at five sites, incremented by clients that watch it: no increment is lost."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final

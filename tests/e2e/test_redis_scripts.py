@@ -1,7 +1,5 @@
 """Scripts in Lua, against a Redis server that runs the same."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

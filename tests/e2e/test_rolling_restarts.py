@@ -1,7 +1,5 @@
 """Rolling restarts under redis-py with its default retries, which repeat every command whose reply is lost."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Both recipes of the page on several clusters, as printed, on free ports."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The tables of SECURITY.md: what the file of `config new` leaves to a caller without it, and to a listener."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import logging

@@ -1,7 +1,5 @@
 """Publish and subscribe as clients and a Redis server know it, against three replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

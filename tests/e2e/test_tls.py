@@ -1,7 +1,5 @@
 """The pages about TLS and users, on real processes."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

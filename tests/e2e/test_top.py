@@ -1,7 +1,5 @@
 """`epaxos top` on a terminal, and `epaxos health`, against real replicas."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

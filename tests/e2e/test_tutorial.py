@@ -1,7 +1,5 @@
 """The first page and the tutorial, typed into a shell as they are printed."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """redis-py clients that wait for elements at three replicas."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workers of other people's packages at two sites, while the replica of a third site is killed and started again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

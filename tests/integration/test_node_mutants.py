@@ -1,7 +1,5 @@
 """Bugs in rules that no scenario file can reach, each with a test that must fail."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The simulator has no memory to run out of, so these rules have direct tests. `test_memory.py` runs them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import TRIES_SINCE

@@ -1,7 +1,5 @@
 """Mutants must fit the code they sabotage, and each must die: here, or in a scenario."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

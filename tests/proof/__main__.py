@@ -1,7 +1,5 @@
 """Checks the proof on all processors. It stops after the first part that fails, and exits with 1."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ProcessPoolExecutor

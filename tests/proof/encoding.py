@@ -4,8 +4,6 @@ One state of the interpreter is written out as finite tables. In that state the 
 true, and the same next state as the interpreter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import product
 

@@ -1,7 +1,5 @@
 """The record of one run of the code: what `recorder` writes and `replay` reads."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

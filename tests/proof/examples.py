@@ -3,8 +3,6 @@
 `REACHABLE` shows that every action and every outcome of a recovery can happen. `UNSAFE` shows why each rule is needed.
 """
 
-from __future__ import annotations
-
 from tests.proof.interpreter import Guard
 from tests.proof.traces import Edit, Reachable, Unsafe
 

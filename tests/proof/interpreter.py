@@ -1,7 +1,5 @@
 """Runs the specification as Python, on one cluster. Its thresholds count real sets, with the sizes that ship."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Hashable, Mapping
 from functools import cache

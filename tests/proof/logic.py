@@ -3,8 +3,6 @@
 An obligation is a script that is unsatisfiable if its goal holds. Syntax that is not handled here is an error.
 """
 
-from __future__ import annotations
-
 import ast
 import itertools
 from collections.abc import Iterable, Iterator, Sequence

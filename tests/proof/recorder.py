@@ -8,8 +8,6 @@ Two steps may be revealed before they are durable, and the specification has act
 slot is reserved, and a fast decision that is witnessed. A Proposal has no record at all, so no crash takes it back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ No guard may refuse a step, every message must state a fact of the specification
 This is a test of the runs that it is given, and no proof.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Checks the assumptions on quorum sizes against `epaxos/quorums.py`, by brute force."""
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import combinations_with_replacement
 

@@ -1,7 +1,5 @@
 """The code does only what the specification allows, and the replay notices the mutants that do something else."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

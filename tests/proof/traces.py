@@ -15,8 +15,6 @@ A step is an action with its arguments, and ends with a semicolon. Several repli
 A value is `nop`, `-`, or the instances that it covers. `vote_in Q x b v` lets Q vote, and its first replica decide.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterator
 from itertools import combinations
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The options and help of `python -m tests.search`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

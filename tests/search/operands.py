@@ -8,8 +8,6 @@ To see whether a later operand would have given the same value, that operand is 
 since the call may have an effect. So the list may lack an operand, but has none that decides.
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 import importlib

@@ -4,8 +4,6 @@ With tests, it runs only those. It counts what child processes run, unless they 
 and fails nothing: a function on it needs a test, unless the release check runs it.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

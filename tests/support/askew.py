@@ -1,7 +1,5 @@
 """The sequencer protocol with a fault that a test chooses."""
 
-from __future__ import annotations
-
 from epaxos.protocols.execution.interface import Executor
 from epaxos.protocols.execution.total import TotalExecutor
 from epaxos.protocols.interface import Decide, LogView, Protocol, ProtocolConfig, Random, index_id

@@ -1,7 +1,5 @@
 """Embedded replicas on real directories, and backups of them."""
 
-from __future__ import annotations
-
 import io
 from contextlib import contextmanager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Bursts of large writes between regions, on whole replicas in virtual time. Limits have their defaults."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

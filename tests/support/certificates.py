@@ -1,7 +1,5 @@
 """Certificates for tests: valid ones, and each kind of unusable one."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a native client may keep once no call is under way. `tests/conftest.py` checks it at the end of every test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps

@@ -1,7 +1,5 @@
 """The client ports of `epaxos replica`, in virtual time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

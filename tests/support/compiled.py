@@ -3,8 +3,6 @@
 An installation tolerates a failed compilation. The tests would then compare pure Python with itself, and pass.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.machinery import ExtensionFileLoader
 from importlib.util import find_spec

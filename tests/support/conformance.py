@@ -14,8 +14,6 @@ No suite inside a process can see whether a synced write batch survives a power 
 close to one as the bench can.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable, Iterable
 from typing import Final

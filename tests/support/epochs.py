@@ -1,7 +1,5 @@
 """Clusters by hand with spare replicas, for changes of the epoch."""
 
-from __future__ import annotations
-
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.errors import Rejected
 from epaxos.testing.byhand import ByHand, Waiter, append

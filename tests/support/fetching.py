@@ -1,7 +1,5 @@
 """Clusters by hand in which one replica has to fetch a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT

@@ -1,7 +1,5 @@
 """Redis clients of a gateway, on streams in memory. `Site` is one gateway, and `Sites` has one for each replica."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """What the replicas of a cluster say of themselves, and which of them really take a write."""
 
-from __future__ import annotations
-
 import epaxos
 from epaxos.node.observe.health import Status
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """The key-value machine, compiled and pure, and commands in words."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import importlib.util

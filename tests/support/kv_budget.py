@@ -1,7 +1,5 @@
 """Batches of the key-value machine with a header that the test chooses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import hiredis

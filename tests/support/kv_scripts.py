@@ -1,7 +1,5 @@
 """Lua scripts as commands of the key-value machine."""
 
-from __future__ import annotations
-
 from epaxos.command import READ, Command, Entry
 from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.codes import Op

@@ -1,7 +1,5 @@
 """The tables of keys and of their expiry times, compiled and pure."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches of the key-value machine that carry a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from epaxos.command import READ, Batch, Command

@@ -1,7 +1,5 @@
 """Commands of all data types, in words and at random."""
 
-from __future__ import annotations
-
 from epaxos.command import Command
 from epaxos.kv.parse.commands import plan
 from tests.e2e.redis_stream import Stream

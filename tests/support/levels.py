@@ -7,8 +7,6 @@ sorts the tests. The tests that guard a change are not a part: `.ci/run` gives t
 are collected once.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random
@@ -69,7 +67,9 @@ def each_load(seeds: str) -> str:
 
 def operations(**seeds: str) -> str:
     """Return the command that runs the random test of operations, with these seeds for each of its loads."""
-    return " && ".join(f"python -m tests.search operations --load {load} --seeds {each}" for load, each in seeds.items())
+    return " && ".join(
+        f"python -m tests.search operations --load {load} --seeds {each}" for load, each in seeds.items()
+    )
 
 
 def fresh(count: int) -> str:

@@ -1,7 +1,5 @@
 """TCP connections on the loopback, plain or encrypted, whose far end has passed the port of a replica."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import reprlib

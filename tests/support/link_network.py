@@ -1,7 +1,5 @@
 """Links without replicas behind them: the tests say what becomes of a connection, on a virtual network."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio

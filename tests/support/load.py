@@ -1,7 +1,5 @@
 """A server for the load generators, in their own thread and in virtual time."""
 
-from __future__ import annotations
-
 import select
 import socket
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Steps of the tests that change the members of a virtual cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from epaxos.engine.snapshot.snapshots import reset_records

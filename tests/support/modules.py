@@ -1,7 +1,5 @@
 """The modules of the package, and what each imports."""
 
-from __future__ import annotations
-
 import ast
 import os
 from functools import cache

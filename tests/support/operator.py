@@ -1,7 +1,5 @@
 """An operator who runs the commands of the manual against real replicas."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Seeds the order in which trio runs the tasks that are ready at one moment."""
 
-from __future__ import annotations
-
 import os
 
 import trio

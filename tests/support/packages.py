@@ -1,7 +1,5 @@
 """Protocols that other packages offer, as if pip had installed them into this process."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

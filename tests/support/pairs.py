@@ -12,8 +12,6 @@ Most bugs that survive tests need two conditions at once. A generator names its 
 `check` prints the counts, which `pytest -s` shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import combinations, product
 from random import Random

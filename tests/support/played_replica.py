@@ -1,7 +1,5 @@
 """A replica whose answers to the native client are given by the test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Real processes: the command line, programs that run alongside a test, and a machine with a network of its own."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

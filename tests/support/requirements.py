@@ -1,13 +1,11 @@
 """Print requirements of `pyproject.toml`, as pip takes them.
 
-    python -P tests/support/requirements.py EXTRA     # those of an extra; `pip install .[EXTRA]` would compile the product again
+    python -P tests/support/requirements.py EXTRA     # those of an extra, which pip would compile the product for
     python -P tests/support/requirements.py tests     # each package that the tests import
     python -P tests/support/requirements.py lowest    # the lowest allowed version of each of those
 
 `make test-lowest` installs the latter: a lower bound that no test ever runs with is a guess.
 """
-
-from __future__ import annotations
 
 import sys
 import tomllib

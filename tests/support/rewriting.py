@@ -1,7 +1,5 @@
 """Imports the modules of a package with rewritten code, for the programs that watch what tests and seeds reach."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

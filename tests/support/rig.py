@@ -1,7 +1,5 @@
 """One engine around a protocol that does what the test says."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from epaxos.command import Batch, Entry, Payload

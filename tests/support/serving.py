@@ -1,7 +1,5 @@
 """A cluster whose store is served in one of the three ways, as a parameter of a test."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, nullcontext

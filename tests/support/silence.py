@@ -1,7 +1,5 @@
 """A cluster whose clients lose their replica without a word from it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The tables of the manual's page on the status, metrics and events."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """What surrounds a virtual cluster under faults: a supervisor that restarts replicas, and callers that try again."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import trio

@@ -1,7 +1,5 @@
 """A table of LMDB whose commits a test can wait for."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -7,8 +7,6 @@ begins to copy a state or a log, and the thin sites are its nearest peers.
 Limits have their defaults, except that no log is retained for a voter that "fetches".
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -3,8 +3,6 @@
 A constant that cuts data into pieces, and that no limit of the configuration sets, belongs into `SMALL`.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

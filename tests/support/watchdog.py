@@ -4,8 +4,6 @@ A busy machine must not fail a healthy test. So the time in which the test or on
 does not count. It uses a timer and no thread, since some tests count threads, and others fork.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

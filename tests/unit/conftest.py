@@ -1,7 +1,5 @@
 """`make test` runs every unit test that is not marked slow."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """Batches and their names, and the conflict relation against its definition."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The codec of messages, generated from their table: what goes out comes in, and nothing else does."""
 
-from __future__ import annotations
-
 import typing
 from typing import Any
 

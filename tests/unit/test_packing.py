@@ -1,7 +1,5 @@
 """The codec of runs, compiled and interpreted: against the format, against each other, and on bytes of any origin."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from itertools import product

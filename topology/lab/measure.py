@@ -5,8 +5,6 @@ measuring process wakes up is left out: on a busy or emulated machine it exceeds
 is the sum of its two ways.
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 import struct

@@ -4,8 +4,6 @@ The router is a separate process that delays packets. On SIGHUP it reads changed
 ends when its lab is taken down.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

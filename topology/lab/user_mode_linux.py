@@ -7,8 +7,6 @@ system call takes 15 to 65 microseconds. So it can measure latencies of tens of 
 The processes of a machine end with the process that started it.
 """
 
-from __future__ import annotations
-
 import selectors
 import shlex
 import shutil

@@ -11,8 +11,6 @@ The relay is a process of its own (`relay`), so it goes on while its caller comp
 process has carried it out. So no byte crosses a link after `cut` has returned.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

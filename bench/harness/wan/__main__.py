@@ -1,7 +1,5 @@
 """The process of the relay. It calls its parent at a port, answers each line of JSON, and ends with that connection."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

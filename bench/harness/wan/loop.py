@@ -1,7 +1,5 @@
 """The event loop of the relay. Trio would cost several times as much, and time its waits only to the millisecond."""
 
-from __future__ import annotations
-
 import heapq
 import selectors
 import socket

@@ -3,8 +3,6 @@
 A replica that delays its own messages must wake for each of them, which a real link does not ask of it.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """`epaxos certs`: a CA and certificates for a cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The options and help of `epaxos demo`."""
 
-from __future__ import annotations
-
 import click
 
 from epaxos.cli.options import json_option

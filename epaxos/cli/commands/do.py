@@ -1,7 +1,5 @@
 """A command-line client: `do`, which sends any command, and one command for each frequent one on strings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from difflib import get_close_matches
 from itertools import takewhile

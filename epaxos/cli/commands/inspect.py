@@ -1,7 +1,5 @@
 """The options and help of `epaxos inspect`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

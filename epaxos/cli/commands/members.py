@@ -1,7 +1,5 @@
 """The options and help of `epaxos members` and `epaxos protocol`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options and help of `epaxos health` and `epaxos top`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The options and help of `epaxos plan`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The options and help of `epaxos reset-state`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The options and help of `epaxos watch`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

@@ -1,7 +1,5 @@
 """The checks of `epaxos import --dry-run` beyond single keys: whether the cluster can take the place of the source."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ Most keys are short strings. The two commands that ask for the head and the expi
 and SET or MSET writes them. `KeyWriter` and `import_large.py` write the others, each whole or not at all.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

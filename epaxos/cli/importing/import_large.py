@@ -4,8 +4,6 @@ Each key is built under a temporary name, and renamed once the cluster has taken
 refuse one command of a pipeline and take the next, so none is sent again: the key is left to the slow `KeyWriter`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import NamedTuple

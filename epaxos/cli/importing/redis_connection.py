@@ -4,8 +4,6 @@ The native client spends a task and a session number on each command, which is t
 has no session, so it is only for commands that may be sent twice.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

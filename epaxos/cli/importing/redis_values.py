@@ -3,8 +3,6 @@
 A value is read in pages of about `PAGE_BYTES`. Only the copy of a stream reads the groups of the source whole.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`epaxos scenario`: check that scenario files still tell what happens, or draw them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

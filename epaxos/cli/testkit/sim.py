@@ -1,7 +1,5 @@
 """`epaxos sim`: seeds of the simulator, for people and for scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final

@@ -6,8 +6,6 @@ own clock instead, and a client sends `PERSIST k` just before k expires. A execu
 executes it a moment later, and has removed k already.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import Command

@@ -40,8 +40,6 @@ A cursor in a text is durable, so no crash gives it to another entry. Checkpoint
 replicas. `log/texts.py` has the rules by which a reader accepts a text. A later format takes another version.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 from hashlib import blake2b

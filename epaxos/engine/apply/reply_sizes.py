@@ -4,8 +4,6 @@ A command of ten bytes may have a reply of a megabyte. Say that a replica pulls 
 one turn, their applied records would overrun the disk's queue, and do so again at each start.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from epaxos.engine.sessions.stamps import RESULT_BYTES

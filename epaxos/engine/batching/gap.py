@@ -12,8 +12,6 @@ The gap grows with two things, and neither needs a baseline that slow disks, los
 No rule of safety depends on the gap.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.engine.submission import Limits

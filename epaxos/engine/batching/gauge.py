@@ -5,8 +5,6 @@ admit the next. So once commands have taken much memory since the last measureme
 and `Turn.wanted_bytes` asks for a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ That is safe: a copy of an executed command has no effect, and the log would giv
 command restarts the idle time of its session at all replicas, so the retry of an idle session goes through the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from epaxos.engine.batching.in_flight import InFlight

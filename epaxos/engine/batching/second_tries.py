@@ -5,8 +5,6 @@ should share one batch. It waits for the first tries that are in flight when its
 that round has postponed several more commands, the burst goes on, and it waits for another round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

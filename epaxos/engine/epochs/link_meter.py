@@ -7,12 +7,11 @@ by more than the link's *noise*. That wait is a *backlog* if it was behind this 
 puts more on the link than the link carries. The difference matters to timers (R13): a far peer answers if it gets
 enough time, while a backlog may grow for as long as the load lasts.
 
-A link is *lossy* if it loses segments although it has room. The link layer then sends copies (`node/peers/duplicates.py`).
+A link is *lossy* if it loses segments although it has room. The link layer then sends copies
+(`node/peers/duplicates.py`).
 
 `Engine` passes in each `Pong`, and `Peers` keeps one meter for each peer.
 """
-
-from __future__ import annotations
 
 from collections import deque
 from typing import Final

@@ -6,8 +6,6 @@ only as "from lane 1" would count as D's vote. So the events that the driver and
 name a `PeerId` until `ProtocolRunner` has put the lane in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from epaxos.engine.epochs.configuration import Configuration, Member

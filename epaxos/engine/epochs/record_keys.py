@@ -13,8 +13,6 @@ together. A replica that did not decide it *pulls* it from a peer. A voter *stag
 the *Stop*, the command that ends the epoch: if its source dies before then, the others still need its vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import pack
 from typing import Final

@@ -7,8 +7,6 @@ is a command after which replicas take a snapshot.
 whole SCCs of one epoch. The bytes come from a peer, so malformed ones raise ProtocolError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple

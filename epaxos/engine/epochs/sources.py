@@ -10,8 +10,6 @@ in which a peer sends as fast as it can. After each trial of the source, a *riva
 or was much faster. If this replica's own link is the narrow one, each peer is tried once, and the search rests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ are numbered in the order of their execution.
 still finds the epoch whose other records remain.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from epaxos.engine.epochs.history import Epoch, EpochLog

@@ -8,8 +8,6 @@ The key must stay dirty even if the batch seems to be gone. A new leader may put
 third leader may put the first batch back. The voters still count the old `Seen` then.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

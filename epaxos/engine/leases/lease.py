@@ -13,8 +13,6 @@ acknowledged.
 The voters that answer promise nothing, and store nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import ENTRY, PACKED_HEADER, READ, Batch

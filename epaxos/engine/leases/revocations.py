@@ -6,8 +6,6 @@ ends. Writes do not wait for a revoked leaseholder, and it reads by quorum. A vo
 its revocation. Sets of voters are bitmaps of lanes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import reduce
 from operator import or_

@@ -15,8 +15,6 @@ itself changes no state, and executes at once: under a leader, its wait would ho
 Sets of voters are bitmaps. `Seen` is a leaseholder's word that it has stopped reading the keys of a write locally.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

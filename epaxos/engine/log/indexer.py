@@ -4,8 +4,6 @@ The indexer reads the history as a consumer does. So one path indexes new entrie
 those that an earlier release has written. No command waits for it. Where it has not been yet, readers read the log.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.engine.alarms import Sleeper

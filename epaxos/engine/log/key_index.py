@@ -8,8 +8,6 @@ each batch. Two keys may have the same hash, which costs one needless read. The 
 consecutive batches.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

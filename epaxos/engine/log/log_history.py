@@ -6,8 +6,6 @@ replica's own log begins. It is deleted a checkpoint at a time, once `limits.log
 is stored twice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

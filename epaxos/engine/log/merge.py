@@ -9,8 +9,6 @@ The merge has a, c, b, d. That is a valid order: had b or d conflicted with a la
 here, it would have executed here too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from epaxos.engine.apply.applied_log import LoggedBatch

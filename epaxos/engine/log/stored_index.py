@@ -15,8 +15,6 @@ Each record says which cursors it covers, so any may be missing: readers then re
 `Indexer` adds the rows. This class saves nothing itself: its methods return the records.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

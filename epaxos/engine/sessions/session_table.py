@@ -7,8 +7,6 @@ The table keeps the set of a session's executed numbers, not just the highest. I
 higher number may execute first, and the lower one must still take effect (S25).
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections import Counter

@@ -2,8 +2,8 @@
 
 A client that lost its connection does not know whether its command was applied. In a session it sends the command
 again, to any replica. Every command carries a *stamp* (session, number, low watermark), and of all copies of one number
-one takes effect (`session_table.py`). The stamp is one more entry after those of the command, on the session's own key. So the
-footprints that every protocol knows give the order that the rules need:
+one takes effect (`session_table.py`). The stamp is one more entry after those of the command, on the session's own key.
+So the footprints that every protocol knows give the order that the rules need:
 
 - a command of a session reads that key, and the command that opens the session writes it, so they are ordered;
 - in a FIFO session every command writes it, so they are ordered among themselves;
@@ -16,8 +16,6 @@ A program may give one number to two commands. A *fingerprint* in the stamp keep
 the first. The two must also conflict, even on different keys, or replicas might disagree on which of the two takes
 effect.
 """
-
-from __future__ import annotations
 
 import enum
 import hashlib

@@ -10,8 +10,6 @@ announces the number and the hash of its newest one. From those, a snapshot of t
 `Checkpoints` passes in the announcements, and `Snapshots` stores the results.
 """
 
-from __future__ import annotations
-
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.peer_states import Peers
 from epaxos.engine.snapshot.confirmation_records import Comparison

@@ -9,8 +9,6 @@ checkpoint and hash.
 `Agreement` computes the checks, and `Snapshots` stores them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple

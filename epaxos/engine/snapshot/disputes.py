@@ -5,13 +5,11 @@ may contain the reading of a clock. If both differ, the replicas give different 
 tells which of them is right.
 
 So each voter announces the sum of its results' checksums from one checkpoint to the next (`apply/results.py`). A
-replica is *in doubt* once its snapshot is disputed (`confirmation.py`) by a voter whose sum has differed too. It stays so,
-also after a restart, until a majority has its state, or an operator has reset the states that differ.
+replica is *in doubt* once its snapshot is disputed (`confirmation.py`) by a voter whose sum has differed too. It stays
+so, also after a restart, until a majority has its state, or an operator has reset the states that differ.
 
 A machine without `save` has no hash of its state. The sum over all its results stands in for that hash.
 """
-
-from __future__ import annotations
 
 from collections import deque
 from typing import Final

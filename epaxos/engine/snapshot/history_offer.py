@@ -12,8 +12,6 @@ turn. If they took the first offer, CA's short history would spread to all. So e
 and the fetcher takes the longest history.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final

@@ -8,8 +8,6 @@ No checksum and no second replica has checked that memory, so only an operator m
 and `node/backup/export.py` reads it between turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from epaxos.engine.apply.applier import Applier

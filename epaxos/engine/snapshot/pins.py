@@ -7,8 +7,6 @@ Without pins, A would delete that snapshot and the log after it, and C would sta
 renewed, so a dead peer cannot hold back compaction.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.ids import PeerId

@@ -5,8 +5,6 @@ gets no snapshot while the previous snapshot is being written. So the engine rep
 asked for. The engine's own parts wait for no answer, and call `Schedule.want`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

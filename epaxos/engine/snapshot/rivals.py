@@ -8,8 +8,6 @@ peer wins twice in one fetch, so the fetch ends.
 `SnapshotTransfer` passes in the offers and the parts, and sends the requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

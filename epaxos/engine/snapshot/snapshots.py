@@ -8,8 +8,6 @@ ignored. The previous snapshot stays until enough replicas hold the newer one: a
 write: the engine adds them to its write batches, and reports back through `written` and `durable`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator

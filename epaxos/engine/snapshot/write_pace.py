@@ -5,8 +5,6 @@ state, and then for the sync. So `Checkpoints.write` asks for an allowance in ea
 But the log cannot be compacted before the snapshot is complete, so the steps grow with the rate of writes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.engine.alarms import Sleeper

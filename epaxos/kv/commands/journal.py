@@ -5,8 +5,6 @@ the whole value is copied once. The store itself records the parts of strings th
 notifications wait until the journal is closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple, cast

@@ -4,8 +4,6 @@ The pop of the last element removes the key, and its expiry time with it. A plai
 ends. But if a producer has begun a new list meanwhile, the old time must not end that list.
 """
 
-from __future__ import annotations
-
 from epaxos.command import Command
 from epaxos.kv.commands.operations import Call, Misfit, pack_args, unpack_args
 from epaxos.kv.commands.registry import apply, operation

@@ -1,7 +1,5 @@
 """Commands that choose members at random. Every member has the same chance, and every replica chooses alike."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.kv import replies

@@ -3,8 +3,6 @@
 The prefixes travel in the log. So the result does not depend on the users that each replica has in its file.
 """
 
-from __future__ import annotations
-
 from epaxos.command import OPTIONS, WHOLE, Command, Entry
 from epaxos.kv.commands.operations import Call, Misfit, pack_args, unpack_args
 from epaxos.kv.commands.registry import apply, operation

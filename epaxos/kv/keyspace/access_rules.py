@@ -3,8 +3,6 @@
 Scripts observe these rules, so a change needs a new cluster version.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import WHOLE, Command

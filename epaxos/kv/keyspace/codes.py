@@ -1,7 +1,5 @@
 """The codes, options and payloads of the operations that the server, the simulator or compiled code handle."""
 
-from __future__ import annotations
-
 import enum
 import struct
 from typing import Final

@@ -4,8 +4,6 @@ The calendar is not part of the replicated state. It tells a replica which keys 
 pure-Python fallback of `Expires` in `ext/times.pxi`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Container, Iterator
 from itertools import islice

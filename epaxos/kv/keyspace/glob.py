@@ -3,8 +3,6 @@
 The stars cut a pattern into parts of fixed length. The earliest match of each part is the best, so nothing backtracks.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@ They come from execution, at each replica for the subscribers there. Other repli
 depends on them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.kv.keyspace.channels import Channels

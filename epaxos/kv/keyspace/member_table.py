@@ -1,7 +1,5 @@
 """The dictionary inside a hash, set or sorted set. A large one keeps an `Order` for scans and random choices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Self
 

@@ -3,8 +3,6 @@
 Other replicas do not know who waits here, so no reply and no state may depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from epaxos.kv.keyspace import sparse

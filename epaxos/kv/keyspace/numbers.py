@@ -5,8 +5,6 @@ mantissa of 64 bits), as Redis does on most machines. Exact fractions do that he
 which all machines read, add, multiply and write alike.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from fractions import Fraction

@@ -4,8 +4,6 @@ The place of a name is a hash of 64 bits, and a cursor is a place. So the order 
 valid at every replica, whatever was added or removed meanwhile.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The error reply of a command, as an exception."""
 
-from __future__ import annotations
-
 from epaxos.kv import replies
 
 

@@ -6,8 +6,6 @@ of the blocks' lengths from the nearer end. So all of it is fast with a million 
 Replicas cut the blocks in different places, so no result depends on them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Shrinks dictionaries that were once large. Python does that only while keys are added."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _SMALL_BYTES: Final = 1 << 16

@@ -3,8 +3,6 @@
 An id is one number of 128 bits: a time in milliseconds, then a sequence number of 64 bits.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, Protocol as Interface, Self
 
 from epaxos.kv.keyspace.blocks import Blocks

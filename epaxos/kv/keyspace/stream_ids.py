@@ -1,7 +1,5 @@
 """The ids of streams as text: `milliseconds-sequence`, read as leniently as Redis reads them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 This is the pure-Python fallback of `ext/table.pxi`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from weakref import ref
 

@@ -4,8 +4,6 @@ A batch carries the time of its proposal, and may execute after batches with lat
 earlier than the times of its keys (`Store.advance`). This is the pure-Python fallback of `Times` in `ext/times.pxi`.
 """
 
-from __future__ import annotations
-
 from epaxos.kv.keyspace.table import PyTable
 
 

@@ -1,7 +1,5 @@
 """The arguments of library functions, checked as Lua checks them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.kv.lua import values

@@ -1,7 +1,5 @@
 """The functions of Lua without a table of their own."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.kv.lua import values

@@ -1,7 +1,5 @@
 """The table `bit`: operations on 32 bits, with results that have a sign."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import reduce

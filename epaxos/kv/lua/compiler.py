@@ -5,8 +5,6 @@ results of a `return`, or `loops.BREAK`. A frame is a list: the run, the extra a
 variables, the variables. A block counts the steps of all its expressions when it begins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The table `cjson`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Does a script touch only keys that it was given? This is a proof from its source, so it misses some that do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 

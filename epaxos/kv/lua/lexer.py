@@ -1,7 +1,5 @@
 """From the source of a script to words."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The global variables of scripts. Nothing changes them, so all runs share them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

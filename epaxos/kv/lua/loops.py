@@ -1,7 +1,5 @@
 """The blocks, branches and loops of a compiled script. See `compiler.py` for what statements return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The table `math`, without the trigonometric functions: no script needs them, and C libraries differ on them."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The table `cmsgpack`."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Numbers of Lua: IEEE doubles, with results that no C library decides."""
 
-from __future__ import annotations
-
 import math
 import re
 from decimal import MAX_EMAX, MIN_EMIN, ROUND_HALF_EVEN, Context, Decimal

@@ -4,8 +4,6 @@ Each handles the usual types itself and leaves the others to `values.py`. A `Sit
 operands into an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import FunctionType
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The nesting of the source has a bound, since it is read by functions that call each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

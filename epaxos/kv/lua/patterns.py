@@ -4,8 +4,6 @@ A pattern is read once into items. Matching goes back and forth like any such se
 length of the text: every attempt is counted as a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple

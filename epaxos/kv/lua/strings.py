@@ -1,7 +1,5 @@
 """The table `string`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The syntax tree of a script."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

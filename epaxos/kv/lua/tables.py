@@ -1,7 +1,5 @@
 """The table `table`."""
 
-from __future__ import annotations
-
 from types import FunctionType
 from typing import Final
 

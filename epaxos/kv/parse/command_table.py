@@ -3,8 +3,6 @@
 Replicated commands are declared beside their functions or encoders. The rows here are those that the server handles.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

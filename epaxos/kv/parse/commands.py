@@ -5,8 +5,6 @@ Redis (`Refused`), or the end of the connection (`Foreign`). The parser packs th
 same table. It calls `plan` for all other commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encoders of commands whose entries do not follow from their shape."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 

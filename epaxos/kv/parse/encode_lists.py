@@ -1,7 +1,5 @@
 """Encoders of commands on lists whose entries do not follow from their shape."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

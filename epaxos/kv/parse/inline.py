@@ -1,7 +1,5 @@
 """Inline commands: a line of words, some of them in quotes, as typed into a terminal."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

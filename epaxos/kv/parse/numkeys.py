@@ -1,7 +1,5 @@
 """Encoders of commands that say how many keys they have: `ZUNION numkeys key [key ...] [options]` and its relatives."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final
 

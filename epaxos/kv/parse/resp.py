@@ -1,7 +1,5 @@
 """The limits of the Redis protocol, and the words of its refusals. `ext/resp.py` has the parser."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.command import MAX_KEY_BYTES, Command

@@ -1,7 +1,5 @@
 """Between the replies of commands and the values of a script, in both directions, as Redis converts them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """SLOWLOG and MEMORY USAGE: what takes the time and the memory of this replica. It answers both alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from typing import Final

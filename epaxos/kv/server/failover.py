@@ -12,8 +12,6 @@ A reply of `READONLY` would move only some clients, and would hide whether a wri
 from a question to Sentinel would let one client change what all others see.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from typing import Final

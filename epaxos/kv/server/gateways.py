@@ -1,7 +1,5 @@
 """The gateways of one replica, as its status and its limits see them. A program may serve several ports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

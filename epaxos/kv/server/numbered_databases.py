@@ -5,8 +5,6 @@ then sends FLUSHDB, which would empty database 0. So such a connection runs no c
 RESET. Channels belong to no database, so it may still publish and subscribe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

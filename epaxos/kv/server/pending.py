@@ -1,7 +1,5 @@
 """The replies that a connection waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar, Protocol as Interface
 

@@ -4,8 +4,6 @@ A replicated command is judged by its footprint, so a new one needs no rule here
 until it is listed. The packed buffers of a user that may write every key do not pass this step.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import groupby

@@ -9,8 +9,6 @@ It doubles with each round trip while replies come at once, and settles where th
 Replies wait for the links and for the disks, so the window follows whichever is slowest.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import ClassVar, Final
 

@@ -4,8 +4,6 @@ Programs wait for as many answers to a message as `PUBSUB NUMSUB` has counted, a
 the peers (`node/peers/polls.py`). Counts that the replicas announced to each other would be out of date.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeGuard

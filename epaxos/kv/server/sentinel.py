@@ -3,8 +3,6 @@
 `sites.py` has the answers, and `failover.py` makes connected clients ask again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Without them, a program that may only read could leak connections or sessions un
 has the share in the loaded scripts. The marks of all users together are bounded too, since every replica holds them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, Protocol as Interface

@@ -5,8 +5,6 @@ every command, so replicas need not agree on an answer, and a wrong one costs on
 and the readiness, and fills four fields of the replica's report.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@
 No write is missing that any client was answered more than this age before the command was sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 

@@ -5,8 +5,6 @@ transaction is atomic across keys and sites. WATCH is a replicated command that 
 nothing if a mark is missing, or if a WATCH has failed where that of Redis would not.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Sequence

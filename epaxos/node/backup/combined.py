@@ -4,8 +4,6 @@ A copy counts only if it has the checksum that is stored beside the damaged valu
 A vote that differs between two replicas is therefore never taken from the other one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """A running replica's side of a backup: a Barrier, then its snapshot and its log up to that Barrier, piece by piece."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterator, Sequence

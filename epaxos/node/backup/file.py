@@ -19,8 +19,6 @@ An older file may have them under format 1.
 A batch of a program's own machine follows a record with the checksum of its results, except in older files.
 """
 
-from __future__ import annotations
-
 import enum
 import errno
 import glob

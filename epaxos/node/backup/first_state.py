@@ -1,7 +1,5 @@
 """A backup of a state that no cluster has had, on which `restore` bootstraps one."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

@@ -4,8 +4,6 @@ All replicas have the same entries between two checkpoints. So each such stretch
 one with a damaged record loses only the stretch that has it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

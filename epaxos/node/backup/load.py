@@ -1,7 +1,5 @@
 """Computing the state of a backup, or of one stopped directory, without a cluster."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

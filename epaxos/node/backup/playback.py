@@ -1,7 +1,5 @@
 """Applying a snapshot and the batches after it without a cluster, and the check that some release is able to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any

@@ -1,6 +1,7 @@
 """Recovery: make a backup from the disks of stopped replicas.
 
-1. The protocol runs on copies (`survivor_engines.py`). If a Barrier executes, no acknowledged write is lost or reordered.
+1. The protocol runs on copies (`survivor_engines.py`). If a Barrier executes, no acknowledged write is lost or
+   reordered.
 2. The backup takes the newest intact snapshot, or none if the log is whole. Then it takes every batch
    that a survivor has executed after it. Executed sets are closed under conflicts, so appending one survivor's further
    batches to another's gives a valid order.
@@ -8,8 +9,6 @@
 4. A backup that no release of a replicated object could restore is refused.
 5. It also takes as much of the history before the snapshot as the survivors have. That of a plain log has no snapshot.
 """
-
-from __future__ import annotations
 
 import time
 from collections import Counter

@@ -8,8 +8,6 @@ The entries before the snapshot are stored as if they had been fetched with it. 
 and the snapshot is empty.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """The receiving side of a backup: write the pieces that a replica exports into a file or a pipe."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 They tell each other what they know. With a quorum they also decide all open instances, up to a fresh Barrier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from random import Random

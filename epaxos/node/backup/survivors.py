@@ -1,7 +1,5 @@
 """The stopped data directories that a recovery reads, and the check that they belong together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import combinations

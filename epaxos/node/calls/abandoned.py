@@ -8,8 +8,6 @@ So a session is used again once all its numbers have executed: any later copy is
 the sessions whose copies never come are ended, many with one Barrier.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from itertools import islice

@@ -1,11 +1,9 @@
 """A session for callers that keep track of their own attempts: `retry_s`, objects, SQLite, and their workers.
 
 Such a caller gives each number to one command, marks every number as done, and never resumes a session. So it needs
-none of the rules of `node/calls/session.py`. The attempts at one command may differ in their timestamp and their random seed, so
-their stamps have no fingerprint.
+none of the rules of `node/calls/session.py`. The attempts at one command may differ in their timestamp and their random
+seed, so their stamps have no fingerprint.
 """
-
-from __future__ import annotations
 
 from collections.abc import Iterable
 

@@ -11,8 +11,6 @@ a submission only with each other, since they conflict anyway. The stamp of a se
 the session is FIFO.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from copy import copy
 from types import MethodType

@@ -3,8 +3,6 @@
 This is the internal side of a `Replica`. It deals in packed commands, waiters and deadlines, which no program sees.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final

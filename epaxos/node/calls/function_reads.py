@@ -1,6 +1,4 @@
-"""Submits the reads whose query is a function. `machines/read_functions.py` says how the function reaches the machine."""
-
-from __future__ import annotations
+"""Submits the reads whose query is a function. `machines/read_functions.py` says how it reaches the machine."""
 
 from collections.abc import Awaitable
 from functools import partial

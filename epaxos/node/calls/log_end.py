@@ -19,8 +19,6 @@ executed here.
 So a replica that is cut off, or a deposed leader, finds no end. One that lags finds it only once it has caught up.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from epaxos.engine.freshness import DEMAND_US

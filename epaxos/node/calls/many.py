@@ -1,7 +1,5 @@
 """`propose_many`: sends a long list of commands in parts, one part after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain

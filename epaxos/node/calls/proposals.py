@@ -3,8 +3,6 @@
 `Replica` uses this module for commands that do not go through a coalesced submission (`coalescer.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import trio

@@ -1,8 +1,6 @@
 """Proposes a command in a session, and retries it until it has an outcome or times out. It takes effect at most
 once."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -9,8 +9,6 @@ the old command again as 6, it must get that result. So `take` cannot just begin
 has a fingerprint (a hash of the command), which tells the two cases apart.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Unlike the callers of `stamps.Numbers`, a program may abandon a number, or name one that it has not taken.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 

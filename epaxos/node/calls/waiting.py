@@ -6,8 +6,6 @@ began with a stale read at IR would still find the job. Also, a replica that is 
 the wait repeats the linearizable read every `RENEW_S`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The configuration of a cluster: `cluster.toml`, its keys and its limits."""
 
-from __future__ import annotations
-
 from epaxos.node.config.cluster import Address, Config, LeaderConfig, ObserveConfig, ReplicaConfig, nearest
 
 __all__ = ["Address", "Config", "LeaderConfig", "ObserveConfig", "ReplicaConfig", "nearest"]

@@ -4,8 +4,6 @@
 names the key, its line, the value and what is allowed. For an unknown key it names the nearest match.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import hashlib

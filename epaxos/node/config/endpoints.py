@@ -4,8 +4,6 @@ Such a configuration has no name of the cluster, and each replica in it goes by 
 and the other members from the first replica that answers. No error repeats a URL, which may hold a password.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

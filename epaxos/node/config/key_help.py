@@ -1,7 +1,5 @@
 """Every key of `cluster.toml`, explained for people."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from epaxos.node.config.limits import SHARED_LIMITS, explain_limits

@@ -3,8 +3,6 @@
 `epaxos config explain` and `docs/reference/config.md` are printed from the metadata of the fields below.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The configuration of a running replica, and which of its settings a reload changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields, replace

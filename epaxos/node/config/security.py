@@ -1,7 +1,5 @@
 """The settings for TLS, users and secrets."""
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import os

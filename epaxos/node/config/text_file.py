@@ -1,7 +1,5 @@
 """The text of a file as editors and spreadsheets save it, and TOML in it with errors that say what to do."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """The line of each key in a TOML file. `tomllib` reads values only, and error messages need the line."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

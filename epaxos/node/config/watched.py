@@ -1,7 +1,5 @@
 """Whether the file of a running replica still has the users and passwords that the replica uses."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Write a `cluster.toml` anew, after the members or the protocol have changed. Its comments and its layout stay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableSequence, Sequence
 from pathlib import Path
 from typing import Any

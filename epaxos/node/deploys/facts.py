@@ -3,8 +3,6 @@
 `other_code.py` decides by these facts how long to wait for a snapshot. `snapshots.py` and `switch.py` use them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ That voter checks them as those of a worker. A call keeps its session and its nu
 effect once. A frame is the CBOR array `[number, kind, …]`, and its reply repeats the number.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import suppress

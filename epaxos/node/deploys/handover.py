@@ -1,7 +1,5 @@
 """Runs `snapshots.py` and `switch.py` at a replica: gives them the facts, and carries out what they ask for."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

@@ -9,8 +9,6 @@ A machine with a `machine_name` needs none of this: its directories and its peer
 the only two kinds that accept each other: a plain log, and a machine without a name.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice

@@ -4,8 +4,6 @@ It then fetches a peer's snapshot from after that command, or only votes until i
 that has met a call of the release in force only votes until `switch.py` finds a snapshot for it.
 """
 
-from __future__ import annotations
-
 import trio
 
 from epaxos.errors import MachineError

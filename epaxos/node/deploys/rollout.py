@@ -6,8 +6,6 @@ voter proposes the switch only when every member has told it, on the present lin
 version.** `Rollout._late` has that rule, and says which replicas are members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final

@@ -6,8 +6,6 @@
 None of this guards the state. A fault here makes a replica wait or refuse.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from enum import Enum, auto

@@ -9,8 +9,6 @@
 None of this guards the state, which `machines/in_force.py` does. A fault here makes a cluster wait.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ with its reason and closes the connection, so that a client behind a load balanc
 At an object, SQLite or a plain log that takes clients, it passes the commands of `connect` to `object_port.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

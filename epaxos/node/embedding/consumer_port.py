@@ -11,8 +11,6 @@ and one reader, and nothing once its idle connection is closed. Each request has
 can answer it. The connection only keeps the last `reader`, which saves the search for that position.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

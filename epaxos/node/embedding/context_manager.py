@@ -1,7 +1,5 @@
 """One context manager for `with`, and for `async with` under trio or asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -3,8 +3,6 @@
 Both use the same classes. They differ in `run`, which returns either the result of a call or a coroutine for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial, wraps

@@ -4,8 +4,6 @@ That moment is kept as a *mark*: the end of this replica's log, found with a quo
 mark itself, since reads and refused commands lie between entries. So the test is whether its next entry is after it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ A page is a CBOR map. It has the entries as columns, by the names of their field
 more than reading it from the disk. A column whose values are all equal has only one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import repeat
 from operator import attrgetter

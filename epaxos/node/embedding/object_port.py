@@ -8,8 +8,6 @@ client port of a released program could not change its state.
 A worker's concurrent calls of an object, and its appends, come as one request (`client/shared_calls.py`).
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, suppress

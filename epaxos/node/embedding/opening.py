@@ -1,7 +1,5 @@
 """`open_replica`: a replica of a state machine that works on bytes, or of a plain log."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Lets `connect` append to a plain log. The call is CBOR [key or null, payload], in the worker's session."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Recognises replicated classes, their methods and the models of pydantic, without importing either package."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -3,8 +3,6 @@
 `memory_limit.py` compares these measurements with the replica's memory limit. All sizes are those of the whole process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import mmap

@@ -8,8 +8,6 @@ A full replica stops the writes of all sites. So it first frees what is not repl
 and then closes the clients that hold most. A subscriber that stops reading is a local fault.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final, Protocol as Interface

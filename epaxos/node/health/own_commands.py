@@ -9,8 +9,6 @@ ended. A stalled replica with nothing to do therefore opens a session, as a test
 like a write, conflicts with no command of a client, and suits every state machine. The unused session expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from epaxos.engine.core import Engine

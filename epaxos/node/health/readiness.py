@@ -4,8 +4,6 @@ The driver calls `Readiness.sample`, and `status.py` asks `Readiness.why_not`. T
 links and the store. `own_commands.py` may open a session, to test whether commands complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A damaged record goes to the engine, which repairs it (`engine/snapshot/repair.p
 be repaired, and goes to the findings that `epaxos health` shows.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Final

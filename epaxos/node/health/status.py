@@ -1,7 +1,5 @@
 """Assembles the status of a running replica, for `Replica.status`. `docs/reference/status.md` explains every field."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import trio

@@ -3,8 +3,6 @@
 Only the command `epaxos replica` uses the watchdog, because it may end the whole process.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -4,8 +4,6 @@ The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as arg
 This module only parses and validates; it reads no state of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

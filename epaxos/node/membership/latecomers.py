@@ -10,8 +10,6 @@ That is the change which `epaxos members replace` makes, with the same checks. I
 another disk, because the learner gets a new member id, and votes only in a new epoch.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

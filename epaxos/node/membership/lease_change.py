@@ -4,8 +4,6 @@ The change names prefixes, and not a whole table. The voter that proposes it app
 epoch, so two operators who change different prefixes lose nothing. This module reads no state of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes

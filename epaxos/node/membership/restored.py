@@ -5,8 +5,6 @@ client before the last step. So restores on several hosts never give several ser
 any other directory, and may be repeated after a crash.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

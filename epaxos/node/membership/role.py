@@ -5,8 +5,6 @@ readiness check and the status ask whether the replica serves. The role is deriv
 the roster. This module never decides which replicas vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

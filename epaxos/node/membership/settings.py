@@ -8,8 +8,6 @@ HMAC under a random key. An attacker with both can test guesses, so they are sen
 members, and neither appears in the status or the log.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

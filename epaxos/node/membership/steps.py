@@ -8,8 +8,6 @@ directly. A replica runs one change at a time; only the empty plan, which settle
 it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Opens the HTTP port of a replica. Without the setting `http`, no library for it is imported."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 

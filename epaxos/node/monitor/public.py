@@ -1,7 +1,5 @@
 """The status for the HTTP port, which asks for no password. It has no key, and no text that may quote data."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from epaxos.node.observe.health import AWAITS_CODE

@@ -4,8 +4,6 @@ It has a thread of its own, because reading the log and loading a snapshot block
 probe that failed meanwhile would restart the replica for ever.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

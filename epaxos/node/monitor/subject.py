@@ -1,7 +1,5 @@
 """The replica that an HTTP port reports on. The port outlives its incarnations."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The pages of the HTTP port. The port's thread asks the replica's thread for their contents."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The global registry of that library is not used: a process may embed several replicas.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 A fault that only a log line or one client learns of is soon forgotten, so each stays here until it is repaired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final

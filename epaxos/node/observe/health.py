@@ -3,8 +3,6 @@
 The verdict counts only what the statuses show. A link counts if neither end says that it is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations, permutations
 from typing import Any, Final, NamedTuple

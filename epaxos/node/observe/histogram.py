@@ -5,8 +5,6 @@ cut into 64 buckets, and a bucket reports its middle, which is off by at most 1/
 replicas or intervals add up exactly.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import operator

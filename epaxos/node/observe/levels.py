@@ -1,7 +1,5 @@
 """The level of each event, by the numbers of Python's `logging`. An event that is not listed is a warning."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -3,8 +3,6 @@
 Events have stable names in snake_case, and an instance is written `replica.slot`: `fast_commit CA.118`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

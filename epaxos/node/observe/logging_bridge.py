@@ -1,7 +1,5 @@
 """The event log as records of Python's `logging`. A thread calls the handlers, so a slow one delays no command."""
 
-from __future__ import annotations
-
 import io
 import logging
 import queue

@@ -14,8 +14,6 @@ An event is a call of `Log.event` in the shell, or a `Note` with `is_urgent` in 
 warning unless `node/observe/levels.py` lists it. It needs a row on the same page.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final

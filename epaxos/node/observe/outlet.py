@@ -4,8 +4,6 @@
 shares the terminal or the pipe. Text is dropped and counted if the queue is full.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import os

@@ -1,7 +1,5 @@
 """The progress of a replica that starts. It serves no client before it has read its log, which can take a while."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

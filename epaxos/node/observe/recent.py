@@ -1,7 +1,5 @@
 """Rate and latency of the last seconds. They are differences of the totals, so that a command pays nothing for them."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, Final, NamedTuple
 

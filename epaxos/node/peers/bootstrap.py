@@ -17,8 +17,6 @@ from any voter, and link at once. A directory that stores such an id withdraws i
 or it would finish the peers' upgrade.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

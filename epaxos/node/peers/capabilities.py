@@ -5,8 +5,6 @@ writes and reads them, to reject a call that a voter could not run. The last cap
 that they still count after a restart while that voter is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -21,8 +21,6 @@ replica disconnects and refuses it once it uses the version, or learns that a pe
 since another member may just have been downgraded. Until its refusal is durable, a replica takes no message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from epaxos.node.peers.hello import Hello

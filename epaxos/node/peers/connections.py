@@ -5,8 +5,6 @@ Protocol messages travel only from the dialing end to the accepting end, and onl
 of a lossy link (`duplicates.py`). Both classes are endpoints (`net/endpoint.py`): they handle bytes, and do no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -23,8 +23,6 @@ When two tables disagree:
 Hellos carry the table. It can grow while a link lasts, so in epoch 0 reports carry it too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ so reads the same stream as without copies, and no protocol knows of them.
 `Outbound` has the `Copier` of its stream, and `Inbound` the `Merger`. Neither does I/O.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol as Interface
 
 from epaxos.net.frames import Copy

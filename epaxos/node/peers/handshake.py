@@ -4,8 +4,6 @@
 hello is considered only if the peer's certificate bears the name that the hello claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

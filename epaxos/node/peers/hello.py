@@ -21,8 +21,6 @@ a reason, and since it may prove a rollback, or that the cluster exists.
 `replica`, `n` and `protocol` always describe epoch 0. A disk that joined later has the protocol `JOINED`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ names them all. Sites in several regions have several time zones, so a differenc
 It does once a write is seen to use that trait, which only SQLite can report.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import math

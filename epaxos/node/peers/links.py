@@ -15,8 +15,6 @@ After a reload of the certificates each peer is dialed again, and the old connec
 its handshake. Ending it first could cost a quorum: no replica knows which connections the others are about to end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial

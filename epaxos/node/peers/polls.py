@@ -5,8 +5,6 @@ poll with a missing answer fails, since its result would be silently incomplete.
 kind, body]`.
 """
 
-from __future__ import annotations
-
 import enum
 import secrets
 from collections.abc import Callable

@@ -1,10 +1,8 @@
 """The report that a replica sends to its peers about itself, mainly for changes of the members.
 
-`node/membership/role.py` builds and reads reports, and a control frame carries each as a CBOR map. A release ignores the
-fields that it does not know, so a new field needs a default but no cluster version.
+`node/membership/role.py` builds and reads reports, and a control frame carries each as a CBOR map. A release ignores
+the fields that it does not know, so a new field needs a default but no cluster version.
 """
-
-from __future__ import annotations
 
 from typing import Any, NamedTuple
 

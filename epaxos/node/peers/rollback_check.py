@@ -20,8 +20,6 @@ A sole initial member has no peer to dial, and is a majority by itself. Its clus
 dialing it. So on a disk without records it first listens for those connections (`await_callers`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Sequence

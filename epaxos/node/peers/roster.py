@@ -1,14 +1,12 @@
 """The peers of one replica: which disks exist, which of them vote, and where they may be reached.
 
-The driver creates the `Roster`. The links keep their state in its `Peer` objects, and `node/membership/` reads that state.
-The engine knows a peer only by `Peer.id`, which stays the same for the whole incarnation.
+The driver creates the `Roster`. The links keep their state in its `Peer` objects, and `node/membership/` reads that
+state. The engine knows a peer only by `Peer.id`, which stays the same for the whole incarnation.
 
 A peer is identified by its disk id. Names and addresses may pass from one disk to another, so they are hints, and the
 handshake shows which disk has answered. An initial member that was never met has no disk id yet: its member id stands
 for it.
 """
-
-from __future__ import annotations
 
 import itertools
 import math

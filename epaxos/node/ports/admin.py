@@ -1,10 +1,8 @@
 """The admin subcommands of `EPAXOS`. The Redis server and the admin port of an embedded replica both answer them.
 
-`kv/server/local.py` and `node/embedding/admin_port.py` call `answer`. No subcommand waits: a long operation is started by
-one command, and observed by another.
+`kv/server/local.py` and `node/embedding/admin_port.py` call `answer`. No subcommand waits: a long operation is started
+by one command, and observed by another.
 """
-
-from __future__ import annotations
 
 import json
 import re

@@ -9,8 +9,6 @@ A read that holds the interpreter's lock stops the other thread too. The client 
 third.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator, Sequence

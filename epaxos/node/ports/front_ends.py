@@ -1,7 +1,5 @@
 """The gateways of one incarnation, as a stop sees them. `node/stop.py` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, Protocol as Interface

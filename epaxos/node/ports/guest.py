@@ -1,7 +1,5 @@
 """A server that a program has added to a `Node`, such as that of `serve_clients`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

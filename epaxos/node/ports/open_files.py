@@ -3,8 +3,6 @@
 A replica whose clients have taken all files can accept no link of a peer, and cannot measure its memory.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.errors import ConfigError

@@ -1,7 +1,5 @@
 """A small certificate authority for one cluster."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

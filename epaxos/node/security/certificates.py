@@ -1,7 +1,5 @@
 """From PEM files to TLS contexts. Each load makes new contexts, so a failed one changes nothing."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable, Sequence

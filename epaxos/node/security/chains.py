@@ -5,8 +5,6 @@ verify a chain by itself, and comparing names would take a new CA for an old one
 to OpenSSL in a TLS 1.2 handshake in memory, which is abandoned before the proof of the private key.
 """
 
-from __future__ import annotations
-
 import ssl
 from functools import cache
 from typing import Final

@@ -3,8 +3,6 @@
 A replica has none, unless its file says `trusted_network = true`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The TLS handshake on a stream, and the bound on the CPU time that strangers can cause with it."""
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections.abc import Callable

@@ -6,8 +6,6 @@ The certificates never expire, so no clock matters. Whoever connects to a replic
 guesses of the key against its signature. That is why the key must be long and random.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Log lines about refused clients, at a bounded rate."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

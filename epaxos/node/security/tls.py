@@ -1,7 +1,5 @@
 """TLS of a replica: which connections are encrypted, and the reload of its certificates."""
 
-from __future__ import annotations
-
 import math
 import ssl
 import time

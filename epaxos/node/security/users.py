@@ -1,7 +1,5 @@
 """The users of a client port, and the check of their passwords."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ restarted replica has lost the hours. Only declared fields count, since any othe
 `likeness.py` warns of the rest.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable

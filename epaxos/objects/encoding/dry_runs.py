@@ -5,8 +5,6 @@ where a restarted replica would not start, or would differ from its peers. Sette
 one that sorts or pops a live item would change the state of a single replica.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice

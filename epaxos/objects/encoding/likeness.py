@@ -5,8 +5,6 @@ a difference is only a warning. It runs no pickle hook of the program: one that 
 would change the state of a single replica.
 """
 
-from __future__ import annotations
-
 import copyreg
 import inspect
 from collections.abc import Iterable, Iterator, Mapping

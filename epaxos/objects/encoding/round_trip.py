@@ -9,8 +9,6 @@ each value is checked while it is encoded, on the assumption that its items come
 - Any other value runs foreign code when it is decoded, and gets a dry run (`dry_runs.py`).
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ They are not built-in forms, so they are among `Codec.names`: a result with one 
 Signatures and stored annotations omit them, so that an upgrade of epaxos does not look like a change of the class.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import sys
 from contextlib import suppress

@@ -9,8 +9,6 @@ Those hashes can no longer be computed. So this release copies them from the rev
 edit of a method's version, keys or own body.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

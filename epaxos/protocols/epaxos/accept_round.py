@@ -12,8 +12,6 @@ A value is a batch with its dependencies (`dep`), or a *NOP*, which has no effec
 replica that has *promised* a ballot casts no vote below it. docs/reference/rules.md lists ids such as I6.
 """
 
-from __future__ import annotations
-
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector, ballot_owner
 from epaxos.protocols.epaxos.instance import Instance, Own, Phase

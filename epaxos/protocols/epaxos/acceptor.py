@@ -15,8 +15,6 @@ agree on its dependencies: the conflicting instances that execute before it. If 
   two proposers could get two values decided under one ballot.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

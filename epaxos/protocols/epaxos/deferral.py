@@ -10,8 +10,6 @@ while `is_recovering`.
 All that only delays messages, so it cannot affect safety.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.ids import InstanceId

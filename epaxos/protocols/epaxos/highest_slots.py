@@ -16,8 +16,6 @@ delays the result, and further freshness reads follow meanwhile. Nothing is save
 one freshness read.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Shows the state of an EPaxos replica as text, with one row for each instance. See `protocols/view.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, ClassVar, Final

@@ -3,8 +3,6 @@
 Holding back decisions would not do. One decision may unblock any number of SCCs, which the executor returns together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import chain
 

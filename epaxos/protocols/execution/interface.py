@@ -5,8 +5,6 @@ order of conflicting commands depends on the decisions alone, never on their ord
 the order of `InstanceId`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol as Interface
 

@@ -3,8 +3,6 @@
 Everything is ordered already, so keys do not matter here, and there is no compiled version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from epaxos.command import Batch, Payload

@@ -12,8 +12,6 @@ origin still waits for that batch, it tells the clients that the batch was not a
 incarnation is refused too: its numbers are forgotten, and its clients lost their connections with the restart.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from epaxos.command import NOP, Batch, Payload

@@ -7,8 +7,6 @@ An *epoch* is a period with one set of voters, and begins at term 0 without a le
 that campaigns *first*. A replica is *invited* if the leader asks it to take over (`TimeoutNow`).
 """
 
-from __future__ import annotations
-
 import abc
 from typing import Final
 

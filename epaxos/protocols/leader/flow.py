@@ -6,8 +6,6 @@ ms carries only 1 MB a second. So this window doubles in each round trip while e
 halves while they queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final

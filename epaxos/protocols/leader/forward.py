@@ -16,8 +16,6 @@ replicas. The engine spends one `Credit` on each batch that it proposes, and get
 rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

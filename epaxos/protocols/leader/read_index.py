@@ -10,8 +10,6 @@ for its read 1, restarts, and asks for a new read 1. The late reply to the first
 from before writes that have been acknowledged since.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

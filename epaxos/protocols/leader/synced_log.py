@@ -8,8 +8,6 @@ A log arrives entry by entry, and a crash may interrupt that. Entries keep the t
 replica drops only those that differ from the leader's. These were never committed, so a partial transfer loses nothing.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Sequence
 from typing import ClassVar, Final, Self

@@ -3,8 +3,6 @@
 It also translates each protocol's messages into `Leads` and `Holds`, so that one invariant can check all of them.
 """
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Iterator, Mapping
 from typing import ClassVar, NamedTuple

@@ -9,8 +9,6 @@ it again. Say that A proposes x for slot 9, forgets its ballot in a crash, and p
 next proposer would find two values under one ballot, and could not tell which one may be chosen.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@
 slot here is chosen or has a vote of that leader's ballot.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.paxos.messages import Accept, Accepted, Chosen, Missing

@@ -4,8 +4,6 @@ No message waits for the leader's disk (`NOTHING`). The ballot was durable befor
 vote only once that is durable.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

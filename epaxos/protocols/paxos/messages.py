@@ -1,7 +1,5 @@
 """The messages of both phases of Multi-Paxos. A slot is a log index."""
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.messages import BALLOT, BOOL, NUMBER, PAYLOAD, SLOT, Message, message, wire
 

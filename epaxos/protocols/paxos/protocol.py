@@ -3,8 +3,6 @@
 The rules are in `elect` (phase 1), and in `lead` and `follow` (phase 2). Read `synod` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random

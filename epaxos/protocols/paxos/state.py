@@ -5,8 +5,6 @@ may be all that the next proposer finds of a chosen value. A slot that is chosen
 each batch is written once.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -13,8 +13,6 @@ Multi-Paxos has one decree for each slot of the log. They share steps 1 and 2 (`
 steps 3 and 4 (`lead`, `follow`).
 """
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.ids import Ballot, ReplicaId
 from epaxos.protocols.leader.entries import Entry

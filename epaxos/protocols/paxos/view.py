@@ -1,7 +1,5 @@
 """Shows the state of a Paxos replica as text: its promise, its role, and a row for each vote."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from epaxos.command import Payload

@@ -3,8 +3,6 @@
 `protocol` calls `on_append` for the leader of the current term only. An acknowledged entry is always on disk.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.raft.messages import AppendEntries, AppendOK

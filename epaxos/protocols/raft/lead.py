@@ -9,8 +9,6 @@ AppendEntries does not wait for the leader's disk (`NOTHING`). The term was dura
 counts its own copy only once that is durable.
 """
 
-from __future__ import annotations
-
 from epaxos.command import NOP
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import NOTHING

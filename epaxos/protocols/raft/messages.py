@@ -1,7 +1,5 @@
 """The messages of elections and replication in Raft. A slot is a log index."""
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.messages import (
     BOOL,

@@ -1,7 +1,5 @@
 """The entry point of Raft: it gives `LeaderProtocol` the message handlers of `elect`, `lead` and `follow`."""
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random
 from epaxos.protocols.leader.protocol import LeaderProtocol

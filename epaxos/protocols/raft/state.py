@@ -9,8 +9,6 @@ by default. The commit index is not saved: the next leader tells it, and the eng
 has been applied.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """Shows the state of a Raft replica as text: its term, its role, and a row for each entry. See `protocols/view.py`."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from epaxos.messages import Message

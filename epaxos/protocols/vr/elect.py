@@ -13,8 +13,6 @@ replaced meanwhile. Its disk has all that it promised, so it counts itself and t
 cluster could not come back after all replicas restart at once.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from epaxos.ids import ReplicaId, ballot_owner, next_ballot

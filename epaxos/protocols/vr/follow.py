@@ -7,8 +7,6 @@ A *view* is a term, its leader is the *primary*, and an *operation* is a log ent
 primary's up to `matched`. In a *state transfer* the primary sends the operations after that.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.vr.messages import Commit, GetState, NewState, NewStateOK, Prepare, PrepareOK, StartView

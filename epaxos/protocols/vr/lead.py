@@ -8,8 +8,6 @@ No message waits for the primary's disk (`NOTHING`). The view was durable before
 own copy only once that is durable.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.interface import NOTHING

@@ -4,8 +4,6 @@ The paper puts whole logs into DoViewChange, StartView and RecoveryResponse. Her
 and its receiver asks for the entries that it lacks.
 """
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.messages import BOOL, NUMBER, PAYLOAD, SLOT, TERM, Message, message, wire
 

@@ -9,8 +9,6 @@ B and C then loses an acknowledged write. Here the transfer begins at the same p
 dropped only in the save that brings a different one, or once the whole new log is saved.
 """
 
-from __future__ import annotations
-
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.leader.synced_log import History

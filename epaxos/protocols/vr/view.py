@@ -1,7 +1,5 @@
 """Shows the state of a VR replica as text: its view, its status, and a row for each operation."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from epaxos.messages import Message

@@ -10,8 +10,6 @@ the next phase, *discovery*, in which the winner of the votes is the candidate. 
 new epoch, and report histories that are no better than the candidate's. So no history ever travels to the leader.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId, next_ballot
 from epaxos.protocols.leader.ballots import BallotElection
 from epaxos.protocols.leader.member import Role

@@ -12,8 +12,6 @@ Zab assumes FIFO connections, and synchronises again when one breaks. Here any m
 causes a new synchronisation.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.leader.entries import Entry
 from epaxos.protocols.zab.messages import Ack, AckNewLeader, Commit, Diff, NewLeader, Proposal, Snap, Trunc

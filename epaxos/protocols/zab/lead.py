@@ -13,8 +13,6 @@ No message waits for the leader's disk (`NOTHING`). The epoch was durable before
 copy only once that is durable.
 """
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import NOTHING

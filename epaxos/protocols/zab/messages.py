@@ -3,8 +3,6 @@
 The counter is the log index, and does not restart with an epoch. These epochs are Zab's terms, not those of membership.
 """
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.messages import BOOL, LANE, NUMBER, PAYLOAD, SLOT, TERM, Message, message, wire
 

@@ -1,7 +1,5 @@
 """The entry point of Zab: it gives `LeaderProtocol` the handlers of its messages, from `elect`, `lead` and `follow`."""
 
-from __future__ import annotations
-
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random
 from epaxos.protocols.leader.protocol import LeaderProtocol
 from epaxos.protocols.zab.elect import Elect

@@ -4,8 +4,6 @@ An *epoch* is a term, and a *history* is a log. The accepted epoch is a promise 
 The current epoch is the last one whose initial history is on this disk.
 """
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.protocols.interface import LogView, ProtocolConfig, Random
 from epaxos.protocols.leader.synced_log import History

@@ -1,7 +1,5 @@
 """Shows the state of a Zab replica as text: its epochs, its phase, and a row for each transaction."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from epaxos.messages import Message

@@ -1,7 +1,5 @@
 """Numbers on a command line that measure something: seconds, rates, percent."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Plain aligned tables, and numbers as text. Times are given in microseconds and shown in ms."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 

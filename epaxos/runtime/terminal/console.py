@@ -3,8 +3,6 @@
 `exit_code` alone defines what an outcome means to a shell script. `run_line` runs every command line.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

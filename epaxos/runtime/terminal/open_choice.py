@@ -1,7 +1,5 @@
 """The type of an option with some well-known values, and others that take time to find."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@
 that conda-forge uses are older: its Python calls the kernel through the C library.
 """
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

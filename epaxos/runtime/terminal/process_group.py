@@ -1,7 +1,5 @@
 """A command in a process group of its own, which does not outlive this process."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress

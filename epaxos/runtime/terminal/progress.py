@@ -3,8 +3,6 @@
 It is drawn only when the command reports: a thread would disturb benchmarks, and commands that fork.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Batches without a conflict must commute: replicas execute them in the order in which they hear of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from epaxos.command import HEADER, Batch

@@ -12,8 +12,6 @@ explains the history. Elements that no command read were appended after all thos
 outcome may be left out if no command saw an effect of it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """The order that dependency vectors give two decided commands (I9)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from epaxos.ids import InstanceId, Vector, covers

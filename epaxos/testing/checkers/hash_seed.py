@@ -4,8 +4,6 @@ Within one process the order of a set of strings is much the same each time, so 
 noticed. The other process imports the machine by its name.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

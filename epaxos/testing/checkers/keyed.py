@@ -4,8 +4,6 @@ Linearizability is local (Herlihy and Wing): a history is linearizable exactly i
 on several keys has a part in each key's history. Other checkers judge whether its parts took effect together.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The state of a key is its value, or None. It shares nothing with `epaxos.kv.machine` except the replies of Redis.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any

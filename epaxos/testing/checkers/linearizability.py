@@ -9,8 +9,6 @@ The search is exponential in the worst case. Callers keep the operations on one 
 or a likely order, which is tried first. After a number of steps the search gives up.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from types import MappingProxyType

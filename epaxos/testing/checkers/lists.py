@@ -3,8 +3,6 @@
 The elements are `<…>`, one after the other, and no two of a history are alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from epaxos.testing.checkers.cycles import Anomaly, Append, Read, Transaction, find_anomaly

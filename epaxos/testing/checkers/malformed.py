@@ -4,8 +4,6 @@ They run only for a test that asks, since a machine may record its commands, or 
 Each variant gets a machine of its own, since it may leave half a change behind.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator

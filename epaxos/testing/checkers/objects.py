@@ -1,7 +1,5 @@
 """A replicated object under test: its machine, and calls of it that are recorded instead of proposed."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Neither `==` nor a deep copy would do: a view cannot be copied, an iterator can 
 plain class is equal only to itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Set as AbstractSet

@@ -1,7 +1,5 @@
 """Checks whether the replicas of a cluster by hand agree on decisions, on their order and on the state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator
 from itertools import combinations
 

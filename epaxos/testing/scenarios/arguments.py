@@ -1,7 +1,5 @@
 """Reads the words of a scenario's commands: replicas, links, ids, durations, and which messages are meant."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple

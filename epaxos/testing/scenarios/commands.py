@@ -4,8 +4,6 @@ A command acts on a `Narrator` and returns its output as lines. Raises ScenarioE
 allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final

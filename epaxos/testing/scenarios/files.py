@@ -14,8 +14,6 @@ has commands, a line `----` and their output follow:
 the file says what should happen. The commands are in `commands.py`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The run is recorded and replayed by hand. Events are left out while the invariant is still broken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The kinds of a message's fields (`messages.py`) define how it is written, so it is the same for every protocol.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import shlex

@@ -1,8 +1,6 @@
 """A cluster by hand that describes each event: what it changed at each replica, what ran, what clients got, what was
 sent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -5,8 +5,6 @@ could have happened by itself: every message was sent, every write was synced or
 So each violation is a real one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The commands of scenario files about scheduled instances: their plans, the fixed quorum, and wall clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The commands of scenario files that damage records, and discard and show snapshots. `commands.py` lists them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

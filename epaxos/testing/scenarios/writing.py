@@ -4,8 +4,6 @@ The events are those of `events.py`. They are played while they are written, so 
 commands and show what comes of each event. A message may be delivered as often as the events say.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Each step waits for the one before it. At random times they would hardly ever meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Faults that follow certain messages and events at once. At random times they would seldom hit those moments."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """One epoch as the invariants of its protocol see it: voters by lane, and records without the epoch's prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol as Interface
 

@@ -3,8 +3,6 @@
 The network and the faults of a run show in this alone: a lost message never arrives, and a late one arrives late.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Names for groups of faults, so that a protocol can be tested before it is whole."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

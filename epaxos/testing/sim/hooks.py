@@ -1,7 +1,5 @@
 """What a load may bring into a run besides its commands, such as consumers of the log, or an operator who deploys."""
 
-from __future__ import annotations
-
 from epaxos.engine.submission import Limits
 from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.simulated_node import Node

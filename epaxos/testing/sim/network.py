@@ -5,8 +5,6 @@ Delays are one-way and may differ by direction. Unless the seed reorders, a link
 a message of a type that is late there. A link of limited bandwidth sends one message at a time; the others queue.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from random import Random

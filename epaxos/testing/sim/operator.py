@@ -4,8 +4,6 @@ Some changes face the preflight check. The others skip it, as if health were los
 may be down or empty. All voters may change at once, and several changes may race.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -4,8 +4,6 @@ With one, a turn occupies a processor, and a replica waits until one is free. In
 shell. So more batches make decisions slower, which is the loop that the gap closes.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from epaxos.ids import ReplicaId

@@ -5,8 +5,6 @@ others ("net", "clock", "workload", "faults", "core.0" …) as they were, so a c
 every seed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from random import Random

@@ -5,8 +5,6 @@ that ship: `records_refusal_reason` for the file `identity`, and `outdated` for 
 the right disk must pass both. Each copy that a peer knows to be older must be refused by one of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Runs seeds: one, many with a summary, or one again and again with fewer faults. `epaxos sim` is the command."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections import Counter

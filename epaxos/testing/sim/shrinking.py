@@ -4,8 +4,6 @@ A seed draws each source of chance from its own fork, so leaving something out d
 be run again by the seed's number and what was left out. `scenarios.from_seed` makes a scenario file of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

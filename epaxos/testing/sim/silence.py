@@ -3,8 +3,6 @@
 One of them may outlast all other faults. It then ends when the other replicas have served clients without that one.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

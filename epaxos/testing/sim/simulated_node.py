@@ -4,8 +4,6 @@ It does for the engine what the shell does in production. It collects inputs, ca
 engine asked for it, and passes writes to the disk and messages to the network.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """A disk stalls under writes, and its replica loses power right after it has acknowledged one of them (E6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The summary of many seeds: how much was run, which faults were injected, and which transitions were never made."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -4,8 +4,6 @@ Two runs of one seed have the same hash, under any hash seed of the interpreter 
 hold only numbers and names, never addresses or the order of a set.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

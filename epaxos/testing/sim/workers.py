@@ -3,8 +3,6 @@
 `multiprocessing.Pool` would wait forever for the task of a process that was killed, as by a lack of memory.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import threading

@@ -1,7 +1,5 @@
 """Whole replicas behind `open_replica`, on virtual links and disks."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

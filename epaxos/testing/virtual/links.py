@@ -1,8 +1,6 @@
 """The check that both ends of each link agree at rest. A replica announces most facts only when they change, so one
 that is lost with a connection would stay wrong for good."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 

@@ -8,8 +8,6 @@ This is the one model of TCP for whole replicas. `open_cluster` uses its streams
 serves the same streams from callbacks, which is faster: see `operations/connection.py`.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

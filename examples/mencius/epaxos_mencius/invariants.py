@@ -1,7 +1,5 @@
 """What the simulator checks for Mencius, besides all that it checks for every protocol."""
 
-from __future__ import annotations
-
 from epaxos.protocols.kit import NOP, Message, Payload
 from epaxos.testing import Incarnation, Invariant, Record
 from epaxos_mencius.messages import Accept

@@ -1,7 +1,5 @@
 """The durable state of one replica: a vote or a decision for each index, and a promise for each owner."""
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The messages of Mencius. A *run* is `count` consecutive indices of one owner, from `first` on. A batch is alone."""
 
-from __future__ import annotations
-
 from epaxos.protocols.kit import NUMBER, PAYLOAD, Message, Payload, message, wire
 
 

@@ -4,8 +4,6 @@ The engine holds every message and decision until the urgent saves before it are
 own vote at once, and handle its own messages like those of a peer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ the log stands still for another reason, say because a revoker has died, each re
 index. Safety depends on none of this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -7,8 +7,6 @@ Links keep their order, and a Pong waits for the disk like any other message. So
 before its Ping was lost, if that has no answer by now.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos_mencius.messages import Pong

@@ -1,4 +1,4 @@
-"""Count the Python work of a write and of an idle second: `python -m tests.benchmarks.work.count [--pin] [--functions N]`.
+"""Count the Python work of a write and of an idle second: `make work ARGS="[--pin] [--functions N]"`.
 
 A *far write* is one of 100 a second among five regions, and a *near write* a lone one among three replicas in one room.
 Both count the work of all replicas, and an *idle second* that of one far replica. A *step* is a wake-up of a replica's
@@ -7,8 +7,6 @@ socket loop or of one of its tasks. Compiled code and the threads of the disk ar
 The program fails if a count has risen by 2 % above `pinned.json`, and `--pin` rewrites that file. The bytecodes of trio
 and of the standard library are shown and not pinned, since they change with every release of those.
 """
-
-from __future__ import annotations
 
 import argparse
 import gc

@@ -4,8 +4,6 @@ The world gives a replica a *step* (read, turn, write) when it has an event or a
 can happen, and the threads of the disk are awaited. So a run does not depend on the speed or the load of the machine.
 """
 
-from __future__ import annotations
-
 import heapq
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Stand-ins for containers: network namespaces on one bridge, with host names of their own and no way out."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

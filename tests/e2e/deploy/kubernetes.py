@@ -3,8 +3,6 @@
 A pod has a PID namespace, the files of its volumes, and no other writable place. There is no scheduler and no Service.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The shell lines of the systemd timer and of the CronJob, at a real replica."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command lines of the compose files, and a real HAProxy in front of its replicas."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

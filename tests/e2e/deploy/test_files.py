@@ -1,6 +1,4 @@
-"""Each file of `e2e/deploy/`, checked by its own validator."""
-
-from __future__ import annotations
+"""Each file of `deploy/`, checked by its own validator."""
 
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """SIGTERM at a replica that is process 1, as in a container. The kernel drops the signals that it does not handle."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The steps of deploy.md for Kubernetes, with the command lines, files and probes of the manifests."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The command line of the systemd unit on three hosts, and a real Prometheus with the alerts and the dashboard."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

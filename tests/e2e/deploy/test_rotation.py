@@ -1,7 +1,5 @@
 """The recipe of deploy.md for systemd, and then the rotations of add-users.md and use-tls.md under load."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every example goes through the real parser. Every example is also run as printed, unless a table here says why not.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Iterator
@@ -39,8 +37,8 @@ NOT_RUN: Final = {
     r"python \w+\.py": "the program needs its peers; tests/e2e/test_examples.py runs them together",
     r".*epaxos run office:|SITE=\w+ |curl .*localhost:800": "tests/e2e/test_box_office.py runs the service",
     r".*epaxos run desk:|DESK=\S+ |curl -X PUT": "tests/e2e/test_run_command.py runs the service",
-    "docker |kubectl |cd e2e/deploy/": "it needs Docker or Kubernetes; tests/e2e/deploy runs the command lines of their files",
-    r"for pod in |until .*kubectl |done$|.*\$pod |id=\$\(kubectl ": "tests/e2e/deploy/test_kubernetes.py runs these steps",
+    "docker |kubectl |cd deploy/": "it needs Docker or Kubernetes; tests/e2e/deploy runs their command lines",
+    r"for pod in |until .*kubectl |done$|.*\$pod |id=\$\(kubectl ": "test_kubernetes.py runs these steps",
     "haproxy |nutcracker ": "it needs two clusters; tests/e2e/test_several_clusters.py runs the page",
     "systemctl reload ": "it needs systemd; tests/integration/operation/test_reload.py sends the signal",
     "mkdir try": "tests/e2e/test_tutorial.py types this block into a shell",

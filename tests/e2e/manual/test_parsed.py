@@ -1,7 +1,5 @@
 """Every shell example names commands, options and targets that exist, with values that they accept."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from contextlib import suppress

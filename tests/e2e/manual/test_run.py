@@ -1,7 +1,5 @@
 """The shell examples, run by bash. Addresses, absolute paths and the name of the lab become those of the test."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

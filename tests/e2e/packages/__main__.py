@@ -5,8 +5,6 @@ replicas, and fails if something is wrong. They share one cluster, since each ha
 `failover_*` get the addresses of three Sentinels instead, the first of which is cut off from its peers.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator

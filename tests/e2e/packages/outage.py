@@ -4,8 +4,6 @@ Each job must run once, and its result must be at the third site in the end. By 
 `.venv/bin/python -m tests.e2e.packages.outage celery --jobs 10000`
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The programs, and the page docs/reference/packages.md that says what a run of them found."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Processes with the packages, which end with all that they started."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

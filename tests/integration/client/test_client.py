@@ -1,7 +1,5 @@
 """The native client: pipelining, failover, and what is known of a command when something goes wrong."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import AsyncIterator

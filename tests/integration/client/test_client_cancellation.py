@@ -1,7 +1,5 @@
 """Callers of the native client give up at any moment. The others lose nothing by that, and the client comes to rest."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """A FIFO client: commands take effect in the order in which they were issued, or not at all."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The order and the waits of a native client, above all when it changes its replica. Times are virtual."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The client asks again, in a session, until it knows what became of a command. The test plays the replicas."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """The clients with a thread of their own, when something goes wrong in it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

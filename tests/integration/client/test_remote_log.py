@@ -1,7 +1,5 @@
 """The log over `connect` in virtual time: `append`, `log` and `caught_up`, through faults and for users."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reads that `SyncClient` and `AsyncioClient` send from the caller's thread: when they may, and when they go wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

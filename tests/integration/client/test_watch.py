@@ -1,7 +1,5 @@
 """Watching keys with the native client, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

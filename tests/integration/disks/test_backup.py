@@ -1,7 +1,5 @@
 """Backups of running replicas, in virtual time, and the file."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import stat

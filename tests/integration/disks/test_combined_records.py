@@ -1,7 +1,5 @@
 """`recover` replaces a damaged value by another directory's, but only by the very value that was written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

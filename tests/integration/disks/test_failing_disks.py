@@ -1,7 +1,5 @@
 """Disks that hang, fill or fail, under whole replicas in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

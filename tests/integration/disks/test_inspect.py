@@ -1,7 +1,5 @@
 """`epaxos inspect`: what it shows of the data of a real replica, and what it finds damaged."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

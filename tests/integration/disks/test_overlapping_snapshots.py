@@ -3,8 +3,6 @@
 A snapshot takes many turns here, and the state changes between them. The log judges what the snapshot holds.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from itertools import count
 from random import Random

@@ -3,8 +3,6 @@
 The judge is a model of what clients were told and of which starts have met. It reads no directory.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """A restore refuses a file that it cannot understand and a directory that it cannot fill, and leaves no data."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable

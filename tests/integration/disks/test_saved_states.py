@@ -3,8 +3,6 @@
 Replicas that agree can all be wrong alike. So each snapshot and backup is loaded, and only the dictionary judges it.
 """
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from functools import partial

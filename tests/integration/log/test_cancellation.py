@@ -5,8 +5,6 @@ The steps of one moment run in an order that trio draws; so a fault at step k is
 the assertions are about what must hold after any.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Local reads as programs and operators use them, on whole replicas in virtual time."""
 
-from __future__ import annotations
-
 import errno
 import json
 import time

@@ -1,7 +1,5 @@
 """Whole replicas in virtual time: how long things take, to the microsecond, and who learns what when nobody answers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from itertools import count
 

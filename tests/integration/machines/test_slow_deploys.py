@@ -1,7 +1,5 @@
 """Stops, deploys and changes of the members, while snapshots, fetches or loads take longer than a deploy's waits."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 from itertools import chain, count, product
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A cluster begins once all its voters have met with empty directories, and gets an id of its own."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import replace
 

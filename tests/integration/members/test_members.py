@@ -1,7 +1,5 @@
 """Changes of the members and the protocol through `Replica`, in virtual time."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A command that only a newer release knows: older replicas stop at it, and run it once they are upgraded."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """An older copy of a disk under a whole replica: its peers know more of it than it does."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace

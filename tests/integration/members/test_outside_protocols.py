@@ -1,7 +1,5 @@
 """Whole replicas switch to the protocol of a package and back, unless one of them lacks it."""
 
-from __future__ import annotations
-
 import pytest
 
 import epaxos

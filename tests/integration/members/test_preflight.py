@@ -1,7 +1,5 @@
 """The preflight check on whole replicas, in virtual time: reports reach it, and its answers reach the operator."""
 
-from __future__ import annotations
-
 import json
 from contextvars import ContextVar
 from dataclasses import replace

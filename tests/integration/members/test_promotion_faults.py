@@ -3,8 +3,6 @@
 No replica stops, `Rejected` means that nothing has changed, and the promotion succeeds once the faults are over.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from itertools import chain, count, cycle

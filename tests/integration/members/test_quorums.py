@@ -1,7 +1,5 @@
 """Flexible quorums through `Replica`, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

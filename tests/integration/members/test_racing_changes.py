@@ -1,7 +1,5 @@
 """Changes of the members that race, or whose command goes away, on whole replicas in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Replicas compare the settings that they must share, in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final

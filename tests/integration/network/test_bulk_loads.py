@@ -1,7 +1,5 @@
 """Pipelines that are larger than the links or the disks can take within the timeout. Times are virtual."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

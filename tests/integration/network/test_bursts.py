@@ -1,7 +1,5 @@
 """A burst on narrow links ends in a time proportional to its bytes, and flow control fails no load that fits."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A replica returns over long links of limited bandwidth while clients write, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

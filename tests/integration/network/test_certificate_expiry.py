@@ -1,7 +1,5 @@
 """When trust in a chain of certificates ends: the warning before an expiry, and the connections that are closed."""
 
-from __future__ import annotations
-
 import io
 import ssl
 import time

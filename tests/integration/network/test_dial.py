@@ -1,7 +1,5 @@
 """Calls between replicas over TCP: slow or absent name servers, several addresses, the kernel's slow start."""
 
-from __future__ import annotations
-
 import io
 import socket
 from itertools import product

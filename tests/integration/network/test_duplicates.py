@@ -1,7 +1,5 @@
 """Copies on lossy links, between whole replicas under TLS in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Links that are slow, stand still, or break hundreds of times, under whole replicas in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

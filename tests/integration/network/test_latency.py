@@ -4,8 +4,6 @@ docs/reference/topology.md has those bounds. All sites are equally far apart, so
 docs/explanation/hot-keys.md has the bounds for a key that all sites write while one link is cut.
 """
 
-from __future__ import annotations
-
 import itertools
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace

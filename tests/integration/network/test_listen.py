@@ -1,7 +1,5 @@
 """Where a replica listens: addresses that are busy for a moment, absent, or not those that others use."""
 
-from __future__ import annotations
-
 import errno
 import io
 import socket

@@ -1,7 +1,5 @@
 """Whole replicas in virtual time: one large value on narrow links, and disks that are all slow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

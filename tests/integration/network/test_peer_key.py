@@ -1,7 +1,5 @@
 """Links under `peer_key`, in virtual time: who gets one, and how the key goes with the files of `[tls]`."""
 
-from __future__ import annotations
-
 import ssl
 import tempfile
 from collections.abc import AsyncIterator

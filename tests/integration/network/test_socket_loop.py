@@ -1,7 +1,5 @@
 """One loop for all sockets, plain or encrypted: its turns, and when it reads. `test_transports.py` has the bytes."""
 
-from __future__ import annotations
-
 import math
 import os
 import socket

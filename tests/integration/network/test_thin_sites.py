@@ -1,7 +1,5 @@
 """A healthy majority sets the pace, although a lasting load exceeds the links of the other sites (R13)."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import asynccontextmanager
 

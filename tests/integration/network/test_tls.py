@@ -1,7 +1,5 @@
 """TLS in whole replicas, in virtual time: who is refused and why, reloads, and the bytes on a connection."""
 
-from __future__ import annotations
-
 import io
 import random
 import shutil

@@ -1,7 +1,5 @@
 """What holds for plain sockets holds over TLS, and under both transports: generated cases on real connections."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """A thread that serves a loop itself, with trio as its guest: both go on, and either may end the run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The example that hands out jobs, in virtual time."""
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The verdict of `epaxos health` against what a cluster really does, in virtual time."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import replace
 from itertools import chain, combinations, count, repeat

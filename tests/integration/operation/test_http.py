@@ -1,7 +1,5 @@
 """The HTTP port of an embedded replica, over real sockets."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import json

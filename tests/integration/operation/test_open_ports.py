@@ -1,7 +1,5 @@
 """Ports that strangers could use: the refused start, and the steps that close one."""
 
-from __future__ import annotations
-
 import io
 import re
 import signal

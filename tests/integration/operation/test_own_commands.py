@@ -1,7 +1,5 @@
 """A replica is ready only while the commands of its own clients complete. Times are virtual."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

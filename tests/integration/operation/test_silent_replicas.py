@@ -1,7 +1,5 @@
 """Replicas that are frozen, cut off or stuck on their disk, as clients and operators see them. Times are virtual."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from unittest.mock import Mock

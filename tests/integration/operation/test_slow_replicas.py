@@ -1,7 +1,5 @@
 """Replicas that work, but slowly, as clients and operators see them. Times are virtual."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """What replicas say of themselves, compared with one another in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

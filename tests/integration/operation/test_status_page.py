@@ -1,7 +1,5 @@
 """The page about the status has every column, field, metric and event that a replica can show, and no other."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What `epaxos top` and `epaxos health` make of replicas, in virtual time."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 

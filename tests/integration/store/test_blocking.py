@@ -1,7 +1,5 @@
 """Consumers that wait for elements at several sites, under whole replicas in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ A test has one cluster, and in it one worker for each command. Each worker waits
 Each test runs for each way of serving.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import NamedTuple
 

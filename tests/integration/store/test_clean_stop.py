@@ -1,7 +1,5 @@
 """A replica that stops takes no new commands, and answers those under way."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from functools import partial

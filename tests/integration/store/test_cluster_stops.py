@@ -1,7 +1,5 @@
 """Clean stops of several replicas lose no job, and wait no longer than they must. See `epaxos/node/stop.py`."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

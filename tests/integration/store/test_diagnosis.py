@@ -1,7 +1,5 @@
 """How an operator finds a culprit: SLOWLOG, MEMORY USAGE, and the count of failed commands."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

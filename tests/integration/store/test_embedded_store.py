@@ -1,7 +1,5 @@
 """`serve_clients` at a real replica, which fetches snapshots, has a memory limit, and can be removed."""
 
-from __future__ import annotations
-
 import weakref
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ goes on or is closed after an error, the state machine never raises, and the nex
 In the test run it is short and the same each time. `make fuzz` runs it for as long as one likes, differently each time.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Half-closed connections, and the list of connections."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import closing
 from itertools import product

@@ -1,7 +1,5 @@
 """A connection whose SELECT was refused reaches no key."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

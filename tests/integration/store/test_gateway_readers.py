@@ -1,7 +1,5 @@
 """Clients that wait for entries of streams, at the gateway of a fake replica."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

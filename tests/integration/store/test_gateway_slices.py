@@ -1,7 +1,5 @@
 """A connection whose commands keep the gateway busy lets the replica turn between them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Reads that one replica answers alone: over connections, and by the native client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Subscribers at the gateway: the order of messages and replies, the bounds, and every way in which they end."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

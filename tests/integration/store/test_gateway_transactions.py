@@ -1,7 +1,5 @@
 """Transactions, passwords and dialects at the front end: what a connection remembers between its commands."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Late commands, corrected clocks and an unknown time, under whole replicas in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

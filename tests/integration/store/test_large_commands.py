@@ -1,7 +1,5 @@
 """A replica with 2 MB of free memory refuses the commands that would not fit, and no others."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Clients that are slow, silent, rude or many, at the gateways of whole replicas in virtual time."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Each statement of `docs/reference/ordering.md`, on whole replicas in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """An element that was popped for a blocked client is delivered or pushed back, once. Any other end is logged."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

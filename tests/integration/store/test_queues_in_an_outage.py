@@ -1,7 +1,5 @@
 """Workers that block on a queue lose no job when their site is cut off for longer than the deadline of a command."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Replicas as Redis Sentinels, in virtual time: their answers, their channels, and the connections that they close."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Publish and subscribe under whole replicas in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import hiredis

@@ -1,7 +1,5 @@
 """The scenario files of Paxos, VR, Zab and compacted logs, each with the bugs that it must tell of."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant, of_leader

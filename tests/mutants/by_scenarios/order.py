@@ -1,7 +1,5 @@
 """Bugs in the order of a connection, in long lists of competitors and in hand-overs, each with its scenario file."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant, of_leader

@@ -1,7 +1,5 @@
 """Bugs in the rules of reserved slots and witnesses, each with the scenario file that detects it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds import Mutant

@@ -3,8 +3,6 @@
 Those of the registry die in the seeds or in the walks as well. The others change what only a scenario shows.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_scenarios.classic import CLASSIC_KNOWN, CLASSIC_RARE

@@ -10,8 +10,6 @@ on. `syncs.py` has the bugs of reserved slots and required acceptors. Those of `
 each.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

@@ -1,7 +1,5 @@
 """The description of a mutant."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Most would show outside only if a crash or a quorum came at just the wrong moment too.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

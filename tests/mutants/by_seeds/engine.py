@@ -1,7 +1,5 @@
 """Bugs in what every protocol runs on: the gate, the applied records, admission and replies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.testing.sim.faults import BLACKOUT, COMMITTED_VIEW, DAMAGE, FULL_DISK, MEMBERS, OLD_DISK, SMALL_LIMITS

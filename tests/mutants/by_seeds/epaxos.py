@@ -1,7 +1,5 @@
 """Bugs in EPaxos: its rules, and the order of execution that follows its dependencies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.testing.sim.faults import PARTITION

@@ -1,7 +1,5 @@
 """Bugs in read leases that seeds find. `tests/mutants/leases.py` has one for every rule, each with its scenario."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

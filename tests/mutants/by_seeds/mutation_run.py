@@ -1,7 +1,5 @@
 """The mutation run: seeds in a process with a mutant, until one of them kills it. Or a scenario file that shows it."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

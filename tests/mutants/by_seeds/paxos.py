@@ -1,7 +1,5 @@
 """Bugs in Multi-Paxos."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.testing.sim.faults import QUORUMS

@@ -7,8 +7,6 @@ Run as a script, so that the edits are in place before anything of `epaxos` is i
 end of the seeds, is printed as one line of JSON. `mutation_run.py` is the other end.
 """
 
-from __future__ import annotations
-
 import importlib.abc
 import importlib.machinery
 import importlib.util

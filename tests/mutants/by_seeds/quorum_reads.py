@@ -1,7 +1,5 @@
 """Bugs in reads that skip the log, and in the order of the reads of one connection."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

@@ -1,7 +1,5 @@
 """Bugs in Raft: classic ones, each of which was once shipped."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant, of_leader

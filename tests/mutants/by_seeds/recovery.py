@@ -4,8 +4,6 @@ B1 and the like are known bugs of epaxos/testing/README.md, S1 and the like are 
 engines hardly ever reach.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

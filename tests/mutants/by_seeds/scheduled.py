@@ -1,7 +1,5 @@
 """Bugs in the rules of scheduled batches and of their recovery. Seeds with a hot key find them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.testing.sim.faults import HOT_KEY

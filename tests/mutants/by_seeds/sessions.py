@@ -1,7 +1,5 @@
 """Bugs of exactly-once tables, as other systems had them: what is kept, what is forgotten, and in which order."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

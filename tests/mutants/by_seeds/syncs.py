@@ -3,8 +3,6 @@
 They show only if a coordinator crashes at the right moment, so they are sought in the walks that aim at that.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant

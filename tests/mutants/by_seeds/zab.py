@@ -1,7 +1,5 @@
 """Bugs in Zab."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutants.by_seeds.base import Mutant, of_leader

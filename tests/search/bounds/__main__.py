@@ -6,8 +6,6 @@ crosses it. It runs those tests too, and believes only what it sees. `watch.py` 
 With tests, it only prints the bounds that each of them crosses.
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from collections.abc import Generator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The seeds that the report of bounds watches."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import redirect_stdout
 from typing import Final

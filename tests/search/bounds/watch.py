@@ -9,8 +9,6 @@ settings does not count. A bound that the code also uses as an estimate may be c
 estimate.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import math

@@ -1,7 +1,5 @@
 """`python -m tests.search model`: every state of small scopes, and random walks through larger ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

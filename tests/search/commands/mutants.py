@@ -1,7 +1,5 @@
 """`python -m tests.search mutants`: check that the simulator finds the bugs that it is meant to find."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from epaxos.errors import ConfigError

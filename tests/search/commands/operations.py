@@ -1,7 +1,5 @@
 """`python -m tests.search operations`: seeds of the random test of operations, for people and for scripts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 
@@ -24,7 +22,9 @@ def many(seeds: Sequence[int], *, load: str | None, jobs: int, console: Console)
             console.progress(f"{done} of {len(seeds)} seeds, {len(violations)} violations")
     text = f"{done} seeds, {steps.total()} steps, {len(violations)} violations"
     if violations:
-        text += f"\nreplay one: python -m tests.search operations --load {loads[min(violations)]} --seed {min(violations)}"
+        text += (
+            f"\nreplay one: python -m tests.search operations --load {loads[min(violations)]} --seed {min(violations)}"
+        )
     console.result({"seeds": done, "steps": steps, "violations": violations}, text)
     return EXIT_FAILED if violations else console.exit_done
 

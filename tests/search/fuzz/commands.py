@@ -4,8 +4,6 @@ An input is text in the form of the Redis corpus, with the abbreviations of `wor
 that small states reach it. Scripts have a target of their own.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

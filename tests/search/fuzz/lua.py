@@ -5,8 +5,6 @@ program. No exception may leave the machine, the interpreter may have no fault, 
 memory must follow the counted steps.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

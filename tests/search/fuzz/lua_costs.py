@@ -1,7 +1,5 @@
 """Scripts that do the most work for their steps. `python -m tests.search.fuzz.lua_costs [NAME …]` measures them."""
 
-from __future__ import annotations
-
 import multiprocessing
 import resource
 import sys

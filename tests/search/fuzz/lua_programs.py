@@ -1,7 +1,5 @@
 """Generated programs in Lua: tame ones whose results Lua defines, and wild ones that only have to end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -4,8 +4,6 @@ The model is a little freer than an engine: it may ask for decisions at any time
 says so and ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from epaxos.messages import KINDS

@@ -6,8 +6,6 @@ away for too long. A restarted replica goes on after all that. Explorations of e
 multiply the states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

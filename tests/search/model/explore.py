@@ -9,8 +9,6 @@ step that leaves the history as it was (such as a duplicate) is not a transition
 the step is made, invariants of worlds once for each combination of sent sets.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ It does not execute. Whether the checkpoint has executed follows from the decisi
 state: nothing is written, since no replica crashes in these scopes.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 from epaxos._ext.scc import GraphExecutor

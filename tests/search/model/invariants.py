@@ -4,8 +4,6 @@
 had sent. `Judge` looks at what all replicas together have sent: decisions, proposals, registrations, votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 from typing import Any, Final

@@ -6,8 +6,6 @@ Walks with scheduled instances have one more. `STANDOFF`, `AMNESIA`, `STALL` and
 of a walk selects them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

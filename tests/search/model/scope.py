@@ -1,7 +1,5 @@
 """Scopes: small worlds, by name. An exploration has no other limits than these."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property

@@ -4,8 +4,6 @@ The duties of the engine (`protocols/interface.py`) are done here in their simpl
 and messages wait for the urgent saves before them. Admission is left out, and execution is in `executing`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Worlds consist of the same few local states, so millions of worlds need some ten
 `Site.digest` tells local states apart, and each has one `Site`, which is never changed.
 """
 
-from __future__ import annotations
-
 import gc
 from typing import Final, NamedTuple
 

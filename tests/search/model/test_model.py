@@ -1,7 +1,5 @@
 """The model: small scopes to the end, a few walks, and what comes out when the protocol is wrong."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 from pathlib import Path

@@ -10,8 +10,6 @@ A walk is a function of (n, seed, number), and of its profile if one is given. L
 step is made.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Faults that are injected in the middle of a command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

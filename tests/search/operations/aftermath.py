@@ -1,7 +1,5 @@
 """The end of a seed. Once all faults are healed, the data must be whole, and everything that is on must work again."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final

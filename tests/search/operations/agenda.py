@@ -3,8 +3,6 @@
 A task of trio for each would take most of the time of a seed.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

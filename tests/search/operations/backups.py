@@ -1,7 +1,5 @@
 """Backup, recover and restore. A file must have the writes that its command promises, and a restore all of the file."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Changes of the members and of the protocol. Each reported outcome must be true, and the cluster must serve on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import partial

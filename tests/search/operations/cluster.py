@@ -1,7 +1,5 @@
 """The model of one cluster: its hosts, its data, and the voters and leases that the reported outcomes allow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product

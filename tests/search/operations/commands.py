@@ -5,8 +5,6 @@ awaited, and the command runs again from its start, where the same call now retu
 their arguments and files before that call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import ContextVar
 from functools import partial

@@ -3,8 +3,6 @@
 The rules of TCP are in `virtual/network.py`. This module is to them what `net/loop.py` is to the kernel.
 """
 
-from __future__ import annotations
-
 import sys
 from contextvars import Context, copy_context
 from typing import Self

@@ -4,8 +4,6 @@ The identity, the lock and the rollback check are those that ship. When the repl
 into the directory, where `recover` and `reset-state` find them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A replica whose memory is damaged: `health` and `recover` must tell, and `reset-state` must bring it back."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from epaxos.command import LAST_VERSION, MAX_KEY_BYTES, MAX_PACKED_BYTES, Batch

@@ -3,8 +3,6 @@
 Each one stays within what the manual promises to survive or to detect.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Faults that a replica knows of while it serves. `health` must name each one until its remedy has been applied."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final

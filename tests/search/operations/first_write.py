@@ -1,7 +1,5 @@
 """The check that a replica which calls itself ready after a start also completes its first write."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`epaxos health` must predict what a write meets, and `--without` what it meets after a stop."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """Virtual machines, and the processes that run on them."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

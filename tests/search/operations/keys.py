@@ -3,8 +3,6 @@
 The model has what each command reported. After an unknown outcome it begins again under a new prefix.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Local reads: changes of the lease table, holders that are frozen, and the return of every leaseholder at the end."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final

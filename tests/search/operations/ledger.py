@@ -1,7 +1,5 @@
 """The model of the data: a list that clients append to, a lock that is never released, and one that gives tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol as Interface
 

@@ -4,8 +4,6 @@ The replica at that site gets a small memory limit, and what the neighbour makes
 time is free in virtual time, so a slow command is not a bad neighbour here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

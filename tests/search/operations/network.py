@@ -1,7 +1,5 @@
 """TCP between virtual hosts: ports that can be taken, and paths that can fail in one direction."""
 
-from __future__ import annotations
-
 import errno
 import math
 import sys

@@ -1,7 +1,5 @@
 """With a replicated object, each host runs a program that embeds its replica, in place of `epaxos replica`."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

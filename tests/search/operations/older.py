@@ -1,7 +1,5 @@
 """Lets new directories begin a cluster as an older release did. Such clusters still run, some with a late site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

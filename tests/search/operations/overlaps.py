@@ -1,7 +1,5 @@
 """Operations in the middle of slow work: while a replica writes a snapshot, fetches one, or compacts its log."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final

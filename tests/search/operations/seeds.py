@@ -1,7 +1,5 @@
 """The run of one seed: found a cluster, take some steps, repair everything, and check that it all works."""
 
-from __future__ import annotations
-
 import gc
 import random
 import traceback

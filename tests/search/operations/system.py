@@ -4,8 +4,6 @@ They are replaced beneath the code that ships, which therefore needs no argument
 socket or to read a clock needs a line here, and the test owns its process while a seed runs.
 """
 
-from __future__ import annotations
-
 import io
 import random
 import socket

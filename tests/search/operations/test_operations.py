@@ -1,7 +1,5 @@
 """The random test of operations: it replays, it leaves nothing behind, and its model notices what is wrong."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -121,8 +121,8 @@ def plant(mutant, monkeypatch):
     function = getattr(function, "run", function)  # a command of the store
     source = textwrap.dedent(inspect.getsource(function))
     assert source.count(mutant.right) == 1, "a mutant needs exactly one place"
-    tree = ast.parse("from __future__ import annotations\n" + source.replace(mutant.right, mutant.wrong))
-    tree.body[1].decorator_list = []
+    tree = ast.parse(source.replace(mutant.right, mutant.wrong))
+    tree.body[0].decorator_list = []
     names = dict(function.__globals__)
     exec(compile(tree, function.__code__.co_filename, "exec"), names)
     monkeypatch.setattr(function, "__code__", names[function.__name__].__code__)

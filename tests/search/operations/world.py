@@ -1,7 +1,5 @@
 """The world of one seed: hosts, the cluster in use, its clients, what is broken, and the trace so far."""
 
-from __future__ import annotations
-
 import enum
 import json
 import random

@@ -1,6 +1,4 @@
-"""Every scenario file is as it says, and tells of the bug it was written about; see tests/search/scenarios/writing.md."""
-
-from __future__ import annotations
+"""Every scenario file is as it says, and tells of the bug it was written about; see writing.md."""
 
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 All voters hold the prefix "k". Every command goes into a history, which the linearizability checker judges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, cast

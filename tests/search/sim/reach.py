@@ -5,8 +5,6 @@ stands before it only selects the state. The program fails if a state is so rare
 Each load that the mix lacks adds a tenth as many seeds.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

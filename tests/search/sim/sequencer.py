@@ -4,8 +4,6 @@ It survives any crash and loses nothing, but does nothing while replica 0 is dow
 not know which protocol it drives, and because the simulator was built with it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping
 

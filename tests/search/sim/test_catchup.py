@@ -1,7 +1,5 @@
 """A replica comes back after it has missed hundreds of instances, in virtual time: the bench's promise, in small."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

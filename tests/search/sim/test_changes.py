@@ -1,7 +1,5 @@
 """How long clients wait for a change of voters or protocol, in virtual time on the links of five regions."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

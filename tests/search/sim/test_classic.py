@@ -1,7 +1,5 @@
 """Paxos, VR and Zab in virtual time: latency, and the start of an epoch."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.bench.experiments.compare import CompareOptions, run_compare

@@ -1,7 +1,5 @@
 """A comparison in virtual time: what must hold on any machine, since nothing of it is measured on one."""
 
-from __future__ import annotations
-
 import json
 import pickle
 

@@ -1,7 +1,5 @@
 """`epaxos bench contention` at a low rate. Its times are virtual, so they are the same on every machine."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ A write at one end of the link depends on a decision from the other end, and mus
 site's decisions keep arriving meanwhile, and must not put that off.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

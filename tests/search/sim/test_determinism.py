@@ -1,7 +1,5 @@
 """A seed is the whole run: the same trace under every hash seed of the interpreter, pure and compiled."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Keys that end at sites whose clocks differ: a machine that lets one come back is found."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.command import Command

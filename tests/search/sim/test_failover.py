@@ -1,7 +1,5 @@
 """Replicas die in virtual time: what clients elsewhere notice, and how long there is no leader."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 C is the holder that reads. `tests/mutants/leases.py` has the mutants, and names the scenario of each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

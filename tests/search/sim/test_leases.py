@@ -3,8 +3,6 @@
 `test_lease_safety.py` has the scenarios of the safety rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import median
 from unittest.mock import Mock

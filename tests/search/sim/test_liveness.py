@@ -1,7 +1,5 @@
 """The simulator notices a cluster that waits for a silent replica, a wasteful catch-up, and a lasting overload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Sites race for a lock while clocks differ and jump: seeds notice tokens that do not grow."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.testing.sim.loads import locks

@@ -1,7 +1,5 @@
 """WATCH, MULTI and EXEC at five sites in the simulator: a machine that loses an increment is found."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.kv.keyspace.store import Store

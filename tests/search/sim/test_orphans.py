@@ -1,7 +1,5 @@
 """Coordinators die under load, in virtual time: the bench's promise, on a few crashes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

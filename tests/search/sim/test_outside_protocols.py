@@ -1,7 +1,5 @@
 """A package offers a protocol: what is refused, and how the simulator names each broken duty."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """From a matrix to a measured answer in two commands: `epaxos plan`, and the command that it prints."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

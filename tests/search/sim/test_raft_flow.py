@@ -1,7 +1,5 @@
 """Raft's flow control in virtual time: long links are filled, and slow ones are not flooded."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench

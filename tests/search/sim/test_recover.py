@@ -3,8 +3,6 @@
 `EPAXOS_SEEDS` sets the number of seeds for each protocol.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from contextlib import suppress

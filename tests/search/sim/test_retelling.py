@@ -1,7 +1,5 @@
 """A failing seed becomes a scenario file: recorded, played by hand, reduced, written; and the file replays."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path

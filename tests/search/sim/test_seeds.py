@@ -1,7 +1,5 @@
 """What seeds reach, and what running them tells. `.ci/run` runs the first 100, and the release check 400."""
 
-from __future__ import annotations
-
 import json
 from itertools import count, islice, pairwise, product
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The engine drives a protocol it has never heard of, and the simulator finds out when that protocol is wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`simulate`: a correct machine comes through, and what is wrong with others is found and can be replayed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

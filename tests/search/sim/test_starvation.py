@@ -1,7 +1,5 @@
 """Open loop on one key at every site: with the window of a busy key everything executes, and without it nothing."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

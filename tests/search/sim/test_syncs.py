@@ -1,7 +1,5 @@
 """The number of syncs that a lone write waits for, counted in virtual time."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import pytest

@@ -1,7 +1,5 @@
 """The disk space and memory that a replica may take, as the README beside this file states them."""
 
-from __future__ import annotations
-
 from epaxos.engine.log.retained import Retained
 from epaxos.engine.snapshot.schedule import interval_bytes
 from epaxos.node.config.limits import LimitsConfig

@@ -1,7 +1,5 @@
 """`epaxos bench soak`: its flags and its table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The data that a soak writes, with a model of each kind that says which replies are right."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -1,7 +1,5 @@
 """The faults of a soak, and their seeded order. Each is a context manager: the fault lasts as long as its block."""
 
-from __future__ import annotations
-
 import itertools
 import mmap
 from collections.abc import AsyncIterator, Callable, Iterator

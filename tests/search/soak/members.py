@@ -1,7 +1,5 @@
 """`epaxos bench members`: the load and the checks of a soak, through a fixed series of changes."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

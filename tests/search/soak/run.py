@@ -3,8 +3,6 @@
 The first failed check ends the run, so that the logs and the data show the moment of the failure.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The native clients of a soak. Those of a site reach other sites over the same links as its replica."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence

@@ -9,8 +9,6 @@
 - A killed process leaves its pages to the next one, so a later power cut can still lose them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

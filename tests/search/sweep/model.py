@@ -1,7 +1,5 @@
 """What a data directory must hold, and write batches whose sizes lie on both sides of the thresholds of the store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,12 +1,10 @@
-"""The sweep of a real data directory: `python -m tests.search.sweep.rounds DIR SEED TIMES`, with `intercept.c` preloaded.
+"""Sweeps a data directory: `python -m tests.search.sweep.rounds DIR SEED TIMES`, with `intercept.c` preloaded.
 
 One directory lives through several rounds. In each, the store takes write batches until a fault hits a system call.
 It then goes on, closes or crashes. The disk may damage a file. Two starts are hit too, and the next must find all
 that was acknowledged. Each of these steps is a dimension, and the rounds go on until all pairs of them have met.
 The threads of the store are real, so a seed does not fix their order. A failure prints what happened.
 """
-
-from __future__ import annotations
 
 import contextlib
 import faulthandler

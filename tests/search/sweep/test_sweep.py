@@ -1,7 +1,5 @@
 """A fault at each system call of a real data directory. `rounds.py` is the sweep, and `pytest -s` shows its counts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The expected figures are computed from what a server did, without any code of the benchmark.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys

@@ -1,7 +1,5 @@
 """How much a cluster takes before commands queue: what `before_they_queue` makes of ever more clients."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

@@ -1,7 +1,5 @@
 """The closed-loop load: what it sends, how it counts, and how it leaves a server that talks nonsense."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

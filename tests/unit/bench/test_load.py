@@ -3,8 +3,6 @@
 A server here is a function from the number of a command to (the virtual time at which it is answered, the answer).
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from functools import partial

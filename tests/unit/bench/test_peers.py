@@ -1,7 +1,5 @@
 """The comparison with other systems: medians, turns, what is missing, and its page."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

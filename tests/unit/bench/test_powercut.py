@@ -1,7 +1,5 @@
 """What a power cut may leave behind, and what not: the judgement of the bench, and what it says when it cannot run."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from click.testing import CliRunner

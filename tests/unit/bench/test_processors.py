@@ -1,7 +1,5 @@
 """How busy the processors were, as the kernel counts it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Which commit figures are said to belong to."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Every measured figure of a comparison is computed again from its `--samples`, with numpy and no code of ours."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

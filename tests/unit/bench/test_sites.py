@@ -1,7 +1,5 @@
 """From what the replicas and the clients say to the table of the sites and its verdict."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

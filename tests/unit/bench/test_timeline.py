@@ -1,7 +1,5 @@
 """Gaps and buckets, from answers made by hand."""
 
-from __future__ import annotations
-
 from random import Random
 from statistics import median_low
 from types import SimpleNamespace

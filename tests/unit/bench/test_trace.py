@@ -1,7 +1,5 @@
 """A user's own workload as a trace, and every command of a comparison as samples."""
 
-from __future__ import annotations
-
 import csv
 import json
 import subprocess

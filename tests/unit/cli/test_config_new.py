@@ -1,7 +1,5 @@
 """`epaxos config new` for real hosts."""
 
-from __future__ import annotations
-
 from contextlib import redirect_stdout
 from pathlib import Path
 

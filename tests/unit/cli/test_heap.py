@@ -1,7 +1,5 @@
 """The process of a replica gives freed memory back."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The file that `epaxos members --toml` prints is valid, and right for each machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The earliest wake time follows every move of a part, and no part of an engine is left out of it."""
 
-from __future__ import annotations
-
 from random import Random
 
 from epaxos.engine.alarms import Alarms, Sleeper

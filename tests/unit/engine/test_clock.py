@@ -1,7 +1,5 @@
 """The clock of the cluster: one wrong clock changes nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.command import TIME_MAX

@@ -1,7 +1,5 @@
 """When the database of a state machine commits, and what a restart then applies. Step by step, on one engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.errors import StorageError

@@ -5,8 +5,6 @@ to divide them: hot keys, missing time, new operations, a full disk, little memo
 Admission, `Copies`, the session table and `Replies` are real. The protocol and the state machine are played here.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from dataclasses import replace

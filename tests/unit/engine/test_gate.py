@@ -1,7 +1,5 @@
 """The durability gate: nothing leaves before what it reveals is durable, and lazy records still get written."""
 
-from __future__ import annotations
-
 from epaxos.engine.gate import Gate, Timers
 from epaxos.ids import InstanceId
 from epaxos.protocols.interface import NEVER, NOTHING, Save, Send

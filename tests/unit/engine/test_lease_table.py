@@ -1,7 +1,5 @@
 """The lease table as a field of the configuration: its encoding, its holders, and the tables that are refused."""
 
-from __future__ import annotations
-
 import cbor2
 import pytest
 

@@ -1,7 +1,5 @@
 """The meter of a link on long series of pings. The scenarios `the-meter-sees-…` have a case for each of its rules."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.engine.epochs.link_meter import FILLED_PINGS, KEPT_PINGS, RECENT_PINGS, LinkMeter

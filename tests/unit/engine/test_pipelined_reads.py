@@ -1,7 +1,5 @@
 """The reads of one connection, through whole engines by hand: they never go back, and they share round trips."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import product

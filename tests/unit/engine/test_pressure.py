@@ -1,7 +1,5 @@
 """When a disk, or a map, counts as nearly full and as full."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.engine.batching.pressure import Demand, Pressure

@@ -1,7 +1,5 @@
 """Reads without the log, across epochs. The scenario files `a-read-…` have the other rules."""
 
-from __future__ import annotations
-
 from epaxos.protocols.epaxos.messages import PreAccept, ReadDeps, ReadDepsOK
 from epaxos.testing.byhand import get, set_
 from tests.support.epochs import SECOND_US, A, B, C, D, cluster_of, outcome

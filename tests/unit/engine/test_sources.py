@@ -1,7 +1,5 @@
 """The choice of a source: the line of peers, trials and rivals."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.engine.epochs.peer_states import Peers

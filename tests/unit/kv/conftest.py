@@ -1,7 +1,5 @@
 """Runs a test with the vector code of the compiled hashes, and with what processors without it run."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Values in blocks, against a dictionary."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The budget of commands, and the results that depend on the version of a batch."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Publish and subscribe at both versions of the machine: who hears what, and a state that knows nothing of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

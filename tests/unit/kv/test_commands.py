@@ -1,7 +1,5 @@
 """The table of commands: what each becomes, and what Redis answers to the wrong ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The calendar of ended keys, in both versions: who removes what, and when."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Replicas reach the same number of keys at the same moment. So a table that grew at once would stall them all."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 

@@ -1,7 +1,5 @@
 """The time of a key: a timed command runs no earlier than the last timed write of its keys, in every kind of store."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

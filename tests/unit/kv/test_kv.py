@@ -1,7 +1,5 @@
 """The key-value machine, in both versions: what Redis answers, byte for byte, and a state that travels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

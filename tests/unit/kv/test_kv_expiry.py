@@ -1,7 +1,5 @@
 """The ends of keys: what Redis answers at the time of a batch, and a state that does not depend on who reads."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The table of the key-value machine, in both versions: a dictionary that can be frozen."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

@@ -4,8 +4,6 @@ What each command answers is held against Redis elsewhere (`tests/e2e/test_redis
 against each other, and a state against what it was made from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the replica at hand answers by itself: as Redis where Redis has such a thing, honest where it has not."""
 
-from __future__ import annotations
-
 import json
 
 import hiredis

@@ -1,7 +1,5 @@
 """Long strings are changed in place. Neither snapshots, nor undone scripts, nor copies, nor any result shows it."""
 
-from __future__ import annotations
-
 import tracemalloc
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 Results, orders, steps and limits must be the same on every machine, so they are pinned.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

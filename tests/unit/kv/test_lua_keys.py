@@ -1,7 +1,5 @@
 """The proof that a script touches only keys that it was given."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

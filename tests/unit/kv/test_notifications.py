@@ -1,7 +1,5 @@
 """Connections that wait for a change of a key, at both versions of the machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import hiredis

@@ -1,7 +1,5 @@
 """No script raises out of the machine, or takes time or memory that its counts do not show."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from random import Random

@@ -1,7 +1,5 @@
 """The order of a sorted set, held against a sorted list."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from random import Random
 

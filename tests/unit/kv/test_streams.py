@@ -1,7 +1,5 @@
 """Streams in both versions: what needs a time, and how they are kept. `tests/e2e/test_redis.py` has their replies."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

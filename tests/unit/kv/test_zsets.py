@@ -3,8 +3,6 @@
 What each command answers is held against Redis elsewhere (`tests/e2e/test_redis.py`).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

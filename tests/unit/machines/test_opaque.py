@@ -1,7 +1,5 @@
 """An embedder's machine behind the interface of the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """Frames: any cut of the stream gives the same frames, and lengths are never trusted."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import struct

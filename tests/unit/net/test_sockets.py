@@ -1,7 +1,5 @@
 """Each socket gets its own result, and an error does not stop the others."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from types import SimpleNamespace

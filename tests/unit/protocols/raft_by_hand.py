@@ -1,7 +1,5 @@
 """Raft clusters by hand: an election that somebody wins, and logs that are on the disks before anything starts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from epaxos.command import Batch

@@ -1,7 +1,5 @@
 """The commit path by hand: fast and slow path, quorums, guards, duplicates.."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

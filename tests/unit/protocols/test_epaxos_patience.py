@@ -1,7 +1,5 @@
 """A coordinator behind a queue holds up the keys of its batch, but no other keys (R11, R13)."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.command import STOP_PREFIX, Batch, whole

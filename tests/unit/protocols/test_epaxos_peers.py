@@ -1,7 +1,5 @@
 """Pings tell a full link from a slow disk, also if they vary."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Instance records on disk: CBOR like any other, though they are put together from pieces."""
 
-from __future__ import annotations
-
 import cbor2
 import pytest
 

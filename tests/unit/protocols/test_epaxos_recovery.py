@@ -1,7 +1,5 @@
 """Crashes and restarts by hand: what a replica finishes of its own, what it asks for, what it answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.command import NOP, Batch

@@ -1,9 +1,8 @@
 """Recovery by somebody else: when it begins by itself, and what ends it.
 
-Letters are replicas in lane order: A is 0. The adversarial sequences are scenario files (`tests/search/scenarios/epaxos`).
+Letters are replicas in lane order: A is 0. The adversarial sequences are scenario files
+(`tests/search/scenarios/epaxos`).
 """
-
-from __future__ import annotations
 
 from epaxos.command import NOP, Batch
 from epaxos.ids import InstanceId

@@ -3,8 +3,6 @@
 `EPAXOS_LATE_SEEDS=2000` runs more of the random schedules.
 """
 
-from __future__ import annotations
-
 import os
 from random import Random
 

@@ -1,6 +1,4 @@
-"""Compacted Raft logs, in sequences by hand. `tests/search/scenarios/raft` has those with restarts and late messages."""
-
-from __future__ import annotations
+"""Compacted Raft logs, by hand. `tests/search/scenarios/raft` has those with restarts and late messages."""
 
 from random import Random
 

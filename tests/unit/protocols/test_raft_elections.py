@@ -1,7 +1,5 @@
 """Elections by hand: timeouts, PreVote, votes on disk, CheckQuorum, stickiness, transfer. Bugs that others shipped."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.protocols.interface import PeerDown

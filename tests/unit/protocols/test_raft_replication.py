@@ -1,7 +1,5 @@
 """Replication by hand: pipelining, windows, repair of logs (Figure 7), commitment (Figure 8), forwarding, laggards."""
 
-from __future__ import annotations
-
 import pytest
 
 from epaxos.limits import INTERNAL_LIMITS

@@ -1,7 +1,5 @@
 """Message codes and record prefixes are listed completely, and none clashes."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

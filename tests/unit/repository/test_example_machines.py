@@ -1,7 +1,5 @@
 """The machines of the examples are what `check_machine` asks for, with the keys that the examples name."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

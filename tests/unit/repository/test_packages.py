@@ -1,7 +1,5 @@
 """The page about packages shows the programs that `make test-packages` runs."""
 
-from __future__ import annotations
-
 from tests.e2e.packages.page import PAGE, WORKS, page, programs, results
 
 

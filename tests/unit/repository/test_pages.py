@@ -1,7 +1,5 @@
 """The manual: every page can be reached, and every link leads somewhere."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

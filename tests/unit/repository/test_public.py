@@ -1,7 +1,5 @@
 """The public surface: what people may rely on, and nothing that slipped in."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import subprocess

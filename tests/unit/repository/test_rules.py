@@ -1,7 +1,5 @@
 """The code cites rules, invariants and scenarios by id. Each id leads somewhere, and no page lists more than that."""
 
-from __future__ import annotations
-
 import io
 import re
 import tokenize

@@ -1,12 +1,11 @@
 """The page for operators quotes each error that refuses a start or stops a replica, as the code words it."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect
 import re
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from functools import cache
 from itertools import product
@@ -111,7 +110,7 @@ def text_function(called: ast.expr, module: ModuleType) -> FunctionType | None:
     homes = [each for each in vars(module).values() if isinstance(each, type)]
     for home in homes if isinstance(called, ast.Attribute) else [module]:
         found = getattr(home, name, None)
-        if isinstance(found, FunctionType) and found.__annotations__.get("return") == "str":
+        if isinstance(found, FunctionType) and get_annotations(found, format=Format.STRING).get("return") == "str":
             return found if found.__module__.startswith("epaxos.") else None
     return None
 

@@ -1,7 +1,5 @@
 """How the package is built: imports go one way, pure code cannot wait, and shared code knows no protocol by name."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import Counter
@@ -27,7 +25,7 @@ PURE_ROOMS: Final = ("epaxos.engine", "epaxos.protocols", "epaxos.protocols.exec
 LOADERS: Final = {"epaxos.runtime.accel", "epaxos.runtime.imports", "epaxos.machines.release", "pkgutil"}
 """They find modules when the package is imported or a class is defined. Pure code has them do nothing afterwards."""
 HARMLESS: Final = {
-    *("__future__", "abc", "array", "bisect", "cbor2", "collections", "contextlib", "cython", "dataclasses"),
+    *("abc", "array", "bisect", "cbor2", "collections", "contextlib", "cython", "dataclasses"),
     *("enum", "functools", "hashlib", "heapq", "itertools", "operator", "re", "struct", "typing"),
     *("types", "weakref", "zlib", "zlib_ng"),
 }

@@ -1,7 +1,5 @@
 """Code that several test modules share stands in `tests/support`, or in a helper module of their folder."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """CBOR from peers: one form for every value, and both versions agree on what is none."""
 
-from __future__ import annotations
-
 import importlib
 
 import cbor2

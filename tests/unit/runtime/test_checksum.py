@@ -1,7 +1,5 @@
 """The checksums are those of zlib, which stored data and earlier releases have."""
 
-from __future__ import annotations
-
 import zlib
 from random import Random
 

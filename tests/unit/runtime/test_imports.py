@@ -1,7 +1,5 @@
 """Names that a package finds on first use."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

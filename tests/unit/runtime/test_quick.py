@@ -1,7 +1,5 @@
 """A class with the compiled constructor behaves as it does with the generated one."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

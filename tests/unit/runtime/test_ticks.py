@@ -1,7 +1,5 @@
 """Periodic tasks wake together, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """The check of the whole data file refuses damage with an error, and never refuses what LMDB has written."""
 
-from __future__ import annotations
-
 import random
 import struct
 from contextlib import nullcontext

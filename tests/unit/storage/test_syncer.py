@@ -1,7 +1,5 @@
 """The thread that writes the log: the compiled worker and its pure version."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

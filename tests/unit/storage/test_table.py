@@ -1,7 +1,5 @@
 """The LMDB table behind the write-ahead log: its map, its free space, and damage to its pages."""
 
-from __future__ import annotations
-
 import mmap
 import resource
 import subprocess

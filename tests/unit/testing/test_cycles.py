@@ -1,7 +1,5 @@
 """The cycle checker, against brute force on tiny histories, and against histories that were broken on purpose."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Named forks: one seed, many independent sources of chance."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Histories of clients that talk to a server in this process: an honest one, and one that lies now and then."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Each invariant accepts a run in which it holds, and says No to one in which only it does not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Each invariant of a protocol with a leader says No to a run that breaks it, and nothing to one that does not."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The checker, against a checker by brute force on tiny histories, and against histories broken on purpose."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from random import Random
 from typing import Any

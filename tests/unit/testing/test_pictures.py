@@ -1,4 +1,4 @@
-"""`epaxos scenario --draw`: what a picture shows and leaves out. tests/search/scenarios/test_scenarios.py draws every file."""
+"""`epaxos scenario --draw`: what a picture shows and leaves out. `test_scenarios.py` draws every file."""
 
 import json
 import re

@@ -1,7 +1,5 @@
 """The rules of a virtual connection that the checkers of the store rely on."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

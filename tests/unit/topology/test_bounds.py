@@ -4,8 +4,6 @@ The matrices are given to a tenth of a millisecond; where the published bound wa
 differ by one more tenth, so those are compared to within 0.11 ms. `gryff5` is in whole milliseconds and exact.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

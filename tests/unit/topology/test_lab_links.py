@@ -1,7 +1,5 @@
 """How the command line names the links of a lab."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

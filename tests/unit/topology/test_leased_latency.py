@@ -1,7 +1,5 @@
 """The latency of leased keys: the planner computes it, and the benchmark measures the same in virtual time."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

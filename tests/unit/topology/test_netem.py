@@ -1,7 +1,5 @@
 """What a lab tells `ip` and `tc`, read back by a model of the kernel, against links that differ in every direction."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from itertools import permutations

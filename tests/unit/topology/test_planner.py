@@ -1,7 +1,5 @@
 """The planner against the closed forms, and against placements tried one by one."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import replace

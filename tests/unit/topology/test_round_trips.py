@@ -1,7 +1,5 @@
 """Tables of round trips as spreadsheets, databases and scripts write them: what is read, and what is asked back."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

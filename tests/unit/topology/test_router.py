@@ -1,7 +1,5 @@
 """The router's wake-ups and arrival times, between socket pairs and on a clock that moves only while it sleeps."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Iterator

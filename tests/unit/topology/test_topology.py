@@ -1,7 +1,5 @@
 """Matrix files: what is read, what is refused and in which words, and the command line over them."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

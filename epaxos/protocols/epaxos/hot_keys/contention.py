@@ -20,8 +20,6 @@ conflicting y, only B would know which came first. If B crashed, the recoveries 
 B.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

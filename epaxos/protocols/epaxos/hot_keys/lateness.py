@@ -20,8 +20,6 @@ recovers it.
 `protocol` reports batches, answers and votes here. A false alarm costs time, never safety.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

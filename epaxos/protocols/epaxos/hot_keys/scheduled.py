@@ -15,8 +15,6 @@ union of another majority's acknowledgements could differ, and ballot 0 would ha
 `protocol` and `coordinator` call these functions.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Final
 

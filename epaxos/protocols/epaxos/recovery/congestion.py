@@ -7,8 +7,6 @@ request, which shows that all earlier messages have arrived. Most instances are 
 `peer_hints` has the table of the states of a peer that are named here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

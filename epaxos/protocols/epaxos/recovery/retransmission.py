@@ -3,8 +3,6 @@
 `protocol` calls it at each tick, and when a peer reconnects. Its choices affect progress only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

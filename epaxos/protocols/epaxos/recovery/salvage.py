@@ -7,8 +7,6 @@ execute. A dependency on a slot includes all lower slots of its lane. The *owner
 is in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import reduce
 

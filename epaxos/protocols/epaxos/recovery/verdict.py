@@ -19,8 +19,6 @@ majority, and is either voted or unanimous. A *voted* instance is decided by vot
 also be decided by equal acknowledgements from the *fixed quorum*, a majority that stays the same for an epoch.
 """
 
-from __future__ import annotations
-
 from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import InstanceId, ReplicaId, Vector, covers
 from epaxos.protocols.epaxos.instance import Phase, Recovery

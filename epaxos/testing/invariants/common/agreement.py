@@ -1,7 +1,5 @@
 """All decisions of an id are equal, in every incarnation of every replica (I7, I12, I16)."""
 
-from __future__ import annotations
-
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId
 from epaxos.protocols.interface import Order

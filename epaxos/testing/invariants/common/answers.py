@@ -1,7 +1,5 @@
 """Every command has exactly one outcome, and what was acknowledged is in every log at the end."""
 
-from __future__ import annotations
-
 from epaxos.testing.checkers.record import Outcome
 from epaxos.testing.invariants.base import FinalState, Invariant
 

@@ -1,7 +1,5 @@
 """No write deletes a record that the stored point of compaction still offers."""
 
-from __future__ import annotations
-
 import cbor2
 
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, CUT

@@ -3,8 +3,6 @@
 The others may execute in any order, so their order must make no difference (I25).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Once every fault is healed, all replicas execute everything and reach the same state in a bounded time."""
 
-from __future__ import annotations
-
 from epaxos.engine.core import Engine
 from epaxos.testing.invariants.base import FinalState, Invariant
 

@@ -1,7 +1,5 @@
 """Commands on several lists are strictly serializable, judged only by what clients saw."""
 
-from __future__ import annotations
-
 from epaxos.testing.checkers.lists import judge_lists
 from epaxos.testing.invariants.base import FinalState, Invariant
 from epaxos.testing.invariants.common.linearizable import observed

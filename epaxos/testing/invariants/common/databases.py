@@ -1,7 +1,5 @@
 """The database of a state machine has nothing that its replica's log may lose, and all that its view must show."""
 
-from __future__ import annotations
-
 from epaxos.engine.apply.applied_log import APPLIED, APPLIED_END, scc_key
 from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.testing.checkers.record import Incarnation

@@ -1,7 +1,5 @@
 """The log that a consumer reads only grows. It is what the replica executed, in that order, across crashes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Decisions and messages rest on durable records. Subclasses read the records of their protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from epaxos.command import Payload

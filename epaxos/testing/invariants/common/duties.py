@@ -3,8 +3,6 @@
 The built-in protocols have stricter invariants of their own, so their seeds do not pay for these checks.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """All replicas end an epoch at the same place, and can continue from the snapshot of any other."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from string import ascii_uppercase
 

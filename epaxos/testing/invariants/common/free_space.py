@@ -1,8 +1,6 @@
 """While a disk is full, what clients write at its replica is refused for that reason. So may a read be, if it
 would be logged. Neither is at any other time."""
 
-from __future__ import annotations
-
 from epaxos.storage.interface import FreeSpace
 from epaxos.testing.checkers.record import Call, Incarnation, Record
 from epaxos.testing.invariants.base import FinalState, Invariant

@@ -1,7 +1,5 @@
 """The history that clients saw is linearizable for each key, whatever the replicas report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from epaxos.testing.checkers.keyed import Observed, judge

@@ -1,7 +1,5 @@
 """A majority serves while one replica is silent, every replica catches up, and an overload ends."""
 
-from __future__ import annotations
-
 from itertools import zip_longest
 
 from epaxos.testing.invariants.base import FinalState, Invariant

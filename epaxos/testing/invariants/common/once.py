@@ -1,7 +1,5 @@
 """A batch takes effect at most once in an incarnation, and a rejected command never (I13, I15)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import BatchNumber

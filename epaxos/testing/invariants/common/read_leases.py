@@ -1,7 +1,5 @@
 """When a write first executes anywhere, no leaseholder may still read its keys locally."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from epaxos.command import HEADER, READ, WHOLE, Command

@@ -1,7 +1,5 @@
 """The order of execution is strictly serializable, and it explains every reply."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 

@@ -1,7 +1,5 @@
 """A replica that answers a read alone does not understate the age of its state."""
 
-from __future__ import annotations
-
 from epaxos.testing.checkers.record import Call, Incarnation, Record
 from epaxos.testing.invariants.base import Invariant
 

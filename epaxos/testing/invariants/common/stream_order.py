@@ -1,7 +1,5 @@
 """The commands of one connection on one key take effect in the order of their submission, reads included."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import combinations
 from typing import NamedTuple

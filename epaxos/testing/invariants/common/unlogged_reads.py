@@ -1,7 +1,5 @@
 """A read that is not logged still has its place: after what any replica has applied, and within its connection."""
 
-from __future__ import annotations
-
 from epaxos.command import Command, writing
 from epaxos.ids import Frontier
 from epaxos.testing.checkers.record import Applied, Call, Incarnation, Record, touches

@@ -1,7 +1,5 @@
 """Each command runs under one version of the machine, at all replicas and in every replay."""
 
-from __future__ import annotations
-
 from epaxos.command import HEADER, Batch, Command
 from epaxos.ids import BatchNumber
 from epaxos.packing import unpack_commands

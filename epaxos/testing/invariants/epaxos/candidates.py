@@ -1,7 +1,5 @@
 """A member sends Validate of a unanimous instance only for its own answer to PreAccept (I21; H28)."""
 
-from __future__ import annotations
-
 from epaxos.ids import InstanceId, ReplicaId, Vector
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.kinds import UNANIMOUS

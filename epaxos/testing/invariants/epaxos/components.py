@@ -1,7 +1,5 @@
 """The instances that execute together are bounded (I19)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from epaxos.protocols.execution.interface import SccIds

@@ -1,7 +1,5 @@
 """The dependencies of a read cover every conflicting write that was decided anywhere before it began (I23)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from epaxos.command import HEADER, MAX_ENTRIES, Batch, Payload

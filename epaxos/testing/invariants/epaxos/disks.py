@@ -1,7 +1,5 @@
 """Checks that every decision is on the disks of a quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from epaxos.command import NOP, Batch, Payload

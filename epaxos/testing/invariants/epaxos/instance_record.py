@@ -1,7 +1,5 @@
 """The durable record of an instance, for invariants that compare it with messages or decisions."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from epaxos.ids import InstanceId

@@ -1,7 +1,5 @@
 """At most one value is ever proposed for an id at a ballot (I6; S18, S30), and none against its decision (I8)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.command import NOP, Payload

@@ -1,7 +1,5 @@
 """A promise is never taken back, also not by a crash (I1, I11, I14). Neither is an answer (I2, I20)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import Ballot, InstanceId, ReplicaId, Vector

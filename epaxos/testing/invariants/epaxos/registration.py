@@ -1,7 +1,5 @@
 """An id has one payload and one set of initial dependencies, for ever, and a decision has both (I3, I4, I10)."""
 
-from __future__ import annotations
-
 from epaxos.command import Batch, Payload
 from epaxos.ids import InstanceId, ReplicaId, Vector, join
 from epaxos.messages import Message

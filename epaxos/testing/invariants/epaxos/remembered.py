@@ -1,7 +1,5 @@
 """A replica that has registered a command names it in every later answer about a conflicting one."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.command import Batch

@@ -1,7 +1,5 @@
 """A large batch crosses a live link once (R5, R10)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 from itertools import count

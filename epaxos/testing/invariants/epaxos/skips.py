@@ -1,7 +1,5 @@
 """An id that an executor has skipped is decided as the batch that it was taken for, or as NOP (I24)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.command import NOP, Batch, Payload

@@ -1,7 +1,5 @@
 """Of two decided commands that conflict, one is in the dependencies of the other (I9)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.command import NOP, Payload

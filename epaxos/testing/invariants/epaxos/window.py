@@ -1,7 +1,5 @@
 """A coordinator has at most `limits.window` commands in flight (I19)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import Frontier, InstanceId, ReplicaId

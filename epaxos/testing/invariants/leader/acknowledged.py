@@ -1,7 +1,5 @@
 """A leader counts a copy of its log only as far as the follower has acknowledged it in the same term."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

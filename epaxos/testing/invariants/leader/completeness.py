@@ -1,7 +1,5 @@
 """Checks that a committed entry is in the log of every leader of a later term (Figure 3.2: Leader Completeness)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.protocols.leader.view import Leads

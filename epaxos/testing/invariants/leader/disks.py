@@ -1,7 +1,5 @@
 """An entry is on a disk before it is acknowledged, counted or committed, and there again after a restart."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A read sees all that was decided before it was asked, also when it is not ordered itself (dissertation 6.4)."""
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId
 from epaxos.messages import Message

@@ -1,7 +1,5 @@
 """A leader hands over only once an election quorum has acknowledged its log."""
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.leader.messages import TimeoutNow

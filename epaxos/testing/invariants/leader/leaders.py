@@ -1,8 +1,6 @@
 """A term has one leader at most, and it leads in the incarnation in which it was elected (Figure 3.2: Election
 Safety)."""
 
-from __future__ import annotations
-
 from epaxos.protocols.leader.view import Leads
 from epaxos.testing.checkers.record import Incarnation, Record
 from epaxos.testing.invariants.base import Invariant

@@ -1,7 +1,5 @@
 """The invariants of protocols whose terms are ballots. Subclasses name the messages of their protocol."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId, ballot_owner

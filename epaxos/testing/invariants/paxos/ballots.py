@@ -1,7 +1,5 @@
 """The conditions of "Paxos Made Simple": promises are kept, and a chosen value is proposed in every higher ballot."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.command import Payload

@@ -1,7 +1,5 @@
 """A replica votes once in a term, also across a crash, and a majority makes a leader (dissertation 3.4, 3.8)."""
 
-from __future__ import annotations
-
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message
 from epaxos.protocols.raft.messages import AppendEntries, RequestVote, Vote

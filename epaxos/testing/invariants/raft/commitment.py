@@ -1,7 +1,5 @@
 """A leader commits by an entry of its own term (dissertation 3.6.2; Figure 8 of the paper)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

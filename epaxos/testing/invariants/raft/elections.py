@@ -1,7 +1,5 @@
 """A term begins only when a majority would have another leader (dissertation 9.6: PreVote)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

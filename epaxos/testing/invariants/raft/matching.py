@@ -1,7 +1,5 @@
 """An index and a term name one entry, and all before it (Figure 3.2: Log Matching)."""
 
-from __future__ import annotations
-
 from epaxos.command import Payload
 from epaxos.ids import ReplicaId
 from epaxos.messages import Message

@@ -1,7 +1,5 @@
 """View changes, state transfers and recoveries lose no operation."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

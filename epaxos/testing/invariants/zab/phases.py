@@ -1,7 +1,5 @@
 """Discovery and synchronisation end before the broadcast begins."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from epaxos.ids import ReplicaId

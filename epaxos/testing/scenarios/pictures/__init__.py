@@ -3,8 +3,6 @@
 A picture shows what happens when the commands run, whatever output the file expects.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from epaxos.testing.scenarios.arguments import ScenarioError

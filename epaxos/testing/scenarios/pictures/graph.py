@@ -1,7 +1,5 @@
 """The decisions of a scenario as a graph: an arrow leads from each command to those that it depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """The texts in a picture. They are shorter than those of a scenario file, and safe in Mermaid."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ The diagram leaves out the states of replicas, a lost message of which a copy ar
 delivers a second time. Of a `heal` it shows only what clients got, as the scenario's own output does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby

@@ -6,8 +6,6 @@ others. Then all must serve again, with one state. In the other runs only the by
 replica may ever be in doubt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from random import Random
 from typing import Final

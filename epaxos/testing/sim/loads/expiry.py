@@ -4,8 +4,6 @@ Each value is written once, with a lifetime of milliseconds. Whether a key has e
 decide that. But a reply without a value proves that the last one is gone for good.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from random import Random

@@ -3,8 +3,6 @@
 A lease takes some round trips to begin, so the run is longer than others, and most runs have fewer kinds of crashes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

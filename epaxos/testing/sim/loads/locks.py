@@ -3,8 +3,6 @@
 A resource that refuses smaller tokens is then safe, however wrong the clocks are.
 """
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Final

@@ -3,8 +3,6 @@
 The engine divides a submission that has both new commands and retries. It would never have to if each came alone.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.command import READ, SESSION_OP, Command

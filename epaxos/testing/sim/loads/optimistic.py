@@ -5,8 +5,6 @@ and some clients use INCR. An increment that was answered wrote one more than it
 same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from random import Random

@@ -4,8 +4,6 @@ Other seeds have too few commands to keep a link full. Here the load fills a sha
 first. It ends once all sites are served as before the trigger. `BackToNormal` judges how long that took.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace

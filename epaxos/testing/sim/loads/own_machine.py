@@ -1,7 +1,5 @@
 """A program's own machine as the load of a run. One with a second version is deployed during it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import ExitStack

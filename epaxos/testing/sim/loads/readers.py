@@ -1,7 +1,5 @@
 """Clients that only read: stale reads with their age, and pipelined reads of a key while another site writes it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from epaxos.engine.submission import StaleRead

@@ -5,8 +5,6 @@ and close a session while copies are in flight. Each command is one call of the 
 first result. Any further result must be the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ No acknowledged write may be lost unless all directories were emptied. In the en
 operator only if a directory was emptied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import pairwise

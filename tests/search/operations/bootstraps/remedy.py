@@ -1,7 +1,5 @@
 """The end of a seed of the load `bootstraps`: the operator does what the messages say, and nothing else."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

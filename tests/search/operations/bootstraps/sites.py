@@ -1,7 +1,5 @@
 """The world of both loads. Their operator may bootstrap several clusters, so there is no single ledger."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

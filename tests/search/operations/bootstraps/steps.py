@@ -1,7 +1,5 @@
 """The load `bootstraps`: a cluster that an older release has begun, with late sites and unmounted volumes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Shrinks bounds in bytes and in count, so that a short life gets to their far sides."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ Afterwards all sites must serve again in a time that is proportional to the byte
 all along.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from itertools import permutations

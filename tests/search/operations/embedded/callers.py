@@ -1,7 +1,5 @@
 """Callers that arrive whether or not earlier ones have returned, and that give up at any moment."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

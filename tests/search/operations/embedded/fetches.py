@@ -1,7 +1,5 @@
 """What a replica meets while it fetches a snapshot onto its own log: a half-full disk, crashes and power cuts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """What a program and its host do to a replica. It must serve on or fail `health`, and take a restarted peer back."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from functools import partial

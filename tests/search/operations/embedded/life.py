@@ -1,7 +1,5 @@
 """The world of the load `embedded`: each host runs a program around `open_replica`, which writes and reads."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The state machines of the load `embedded`, and the model of what their users were told."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

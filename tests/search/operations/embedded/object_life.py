@@ -1,7 +1,5 @@
 """The same lists as a replicated object: each host runs a program around `replicate`, whose methods may be edited."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

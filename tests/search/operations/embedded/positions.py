@@ -7,8 +7,6 @@ A *stretch* is what a consumer gets between two starts. A restore loses the end 
 predecessor of an item that survives is the same in every history. Each step of a stretch is checked against that.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Small commands with large results: on both sides of each bound, and more than the queue of a disk holds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

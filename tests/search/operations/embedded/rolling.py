@@ -1,7 +1,5 @@
 """Rolling restarts by the manual, after each of which the site must serve: of a format and back, and of limits."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A life of hundreds of short runs, as of a periodic job. Every run writes, and afterwards nothing has piled up."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from itertools import permutations

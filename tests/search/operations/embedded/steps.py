@@ -1,7 +1,5 @@
 """The operator of the load `embedded`: late starts, deploys, stalls, new disks, restores and mistakes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Lists in strings. Commands, MULTI, scripts, WATCH and compare-and-set are strictly serializable, and keep order."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Transfers under WATCH of two accounts. Every read has the same sum, and the balances follow from the journal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """One command of a client, with its outcome and its place in real time."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Increments by native clients that retry, and live briefly. Each takes effect once, and its reply is its own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from random import Random

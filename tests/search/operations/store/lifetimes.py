@@ -1,7 +1,5 @@
 """Clients that set, renew and read TTLs. No key may end early or late, and its time never goes back."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Sequence

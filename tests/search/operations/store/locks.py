@@ -1,7 +1,5 @@
 """Real holders of `Client.lock`. Their blocks never overlap, whatever their wires do, and the tokens grow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Pub/sub. All subscribers hear one order, without a gap while their connection lasts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The reliable queue of BLMOVE and LREM. No fault loses a job, and no job goes to two workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

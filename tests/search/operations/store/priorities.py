@@ -1,7 +1,5 @@
 """Two pools of workers that share a list, and never leave. While every pop has its reply, pops are linearizable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

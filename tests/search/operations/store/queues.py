@@ -4,8 +4,6 @@ A job counts as delivered once the replica has handed its whole reply to the sys
 tell that allowed loss, of a client that leaves just then, from a push-back that was forgotten.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """SCAN returns each key that stays exactly once, while the table grows and the client changes its replica."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from random import Random

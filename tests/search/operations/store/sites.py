@@ -1,7 +1,5 @@
 """The world of the load `store`: a cluster with many clients, in which faults overlap."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 import json

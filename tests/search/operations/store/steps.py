@@ -1,7 +1,5 @@
 """The run of one seed of the load `store`: clients and faults, the repair, and the checks of the workloads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """A stream. Readers get every entry in order, and a group gives each entry out once and keeps it until it is done."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from random import Random

@@ -3,8 +3,6 @@
 So no step demands that the cluster serves. The checks of the workloads, and those at the end of the seed, do that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random

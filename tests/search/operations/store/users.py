@@ -1,7 +1,5 @@
 """The clients of the store. Each has a host of its own, which is next to one replica and far from the others."""
 
-from __future__ import annotations
-
 import abc
 import math
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """`Client.watch`. A cache that follows the manual's recipe is right at the end, and hears no change twice."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

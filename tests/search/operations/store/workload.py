@@ -1,7 +1,5 @@
 """What all workloads share: their phases, the final read, and the account of their writes."""
 
-from __future__ import annotations
-
 import abc
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The session table alone: windows, results, floors, FIFO, ends; as a function of the order of conflicting commands."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

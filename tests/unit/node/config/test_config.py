@@ -1,7 +1,5 @@
 """One file describes the cluster: what it may say, and what people are told when it is wrong."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from contextlib import nullcontext

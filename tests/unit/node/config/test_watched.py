@@ -1,7 +1,5 @@
 """The comparison of a replica's files with the users and passwords that it uses."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

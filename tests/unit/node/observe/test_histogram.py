@@ -1,7 +1,5 @@
 """The histogram: every value within 1 %, exact sums, and parts that add up to the whole."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

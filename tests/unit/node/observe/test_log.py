@@ -1,7 +1,5 @@
 """The log: one line an event, for people or for programs, and never in anybody's way."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

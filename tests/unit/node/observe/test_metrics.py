@@ -1,7 +1,5 @@
 """Metrics: what turns are counted as, and how it is shown."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

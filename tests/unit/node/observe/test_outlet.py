@@ -1,7 +1,5 @@
 """Output whose reader pauses, goes away, or shares the descriptor: the writer goes on, and knows what was lost."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -1,7 +1,5 @@
 """A stream and its copies give the same bytes, however they are cut, lost and interleaved."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 

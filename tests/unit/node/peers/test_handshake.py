@@ -1,7 +1,5 @@
 """The handshake: what a hello may be, and who does not talk to whom, and why."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A data directory that lost its memory is refused, and one that an honest crash left is not."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

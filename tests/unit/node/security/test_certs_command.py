@@ -1,7 +1,5 @@
 """`epaxos certs` passes on its options, loses no key, and gives no certificate more rights than were asked for."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

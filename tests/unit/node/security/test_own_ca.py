@@ -1,7 +1,5 @@
 """`epaxos certs` with the CAs that `openssl` makes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

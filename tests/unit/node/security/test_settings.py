@@ -1,7 +1,5 @@
 """Secrets, users and certificates as files: what is taken, and what an error says."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

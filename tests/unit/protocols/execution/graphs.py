@@ -1,7 +1,5 @@
 """Batches, vectors and whole graphs for the tests of executors, small and random or large and regular."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Sequence

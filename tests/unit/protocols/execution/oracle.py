@@ -3,8 +3,6 @@
 Nothing here is incremental and nothing is shared with an executor but the format of batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from epaxos.command import HEADER, Batch, Footprint, Nop, Payload

@@ -1,7 +1,5 @@
 """The graph executor, both versions: against the definition, against each other, and where naive ones break."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """The executor of a log: order is an index."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

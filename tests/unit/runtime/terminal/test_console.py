@@ -1,7 +1,5 @@
 """Stored data cannot send commands to a terminal, and reaches a pipe unchanged."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

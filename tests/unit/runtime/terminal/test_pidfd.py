@@ -1,7 +1,5 @@
 """Descriptors of processes work with every build of Python, also with those that lack the functions for them."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

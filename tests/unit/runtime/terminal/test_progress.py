@@ -1,7 +1,5 @@
 """Progress: a bar on a terminal, nothing in a pipe."""
 
-from __future__ import annotations
-
 import sys
 
 import click
