@@ -1,6 +1,6 @@
 """The engine: the parts of a replica that are the same for every protocol, as one pure object.
 
-The shell and the simulator drive it through `Engine.turn`. No module here opens a file or a socket, reads a clock or
+The node and the simulator drive it through `Engine.turn`. No module here opens a file or a socket, reads a clock or
 waits. docs/explanation/architecture.md has a diagram of the parts, and follows one write through them.
 """
 

@@ -2,12 +2,12 @@
 
 The *point of compaction* is the place in the log up to which a snapshot has replaced the records.
 
-`Retention` moves the point of compaction in memory. The eraser then writes the record of that point, and begins to
+`Retention` moves the point of compaction in memory. The compactor then writes the record of that point, and begins to
 delete. That record must never reach the disk after a deletion. Otherwise a power cut could leave a replica that offers
 its consumers and peers batches which it no longer has.
 
-To delete everything at once would make one long write, and every command would wait for it. So the eraser deletes one
-instance for each `LOGGED_BYTES` by which the log grows, and `limits.erased_entries` more every `STEP_US`.
+To delete everything at once would make one long write, and every command would wait for it. So the compactor deletes
+one instance for each `LOGGED_BYTES` by which the log grows, and `limits.erased_entries` more every `STEP_US`.
 
 An *epoch* is a period with one protocol and one set of voters. The point of compaction may stay in an epoch that has
 ended for as long as `limits.log_bytes` takes to fill. If that epoch's records were deleted only once compaction has
@@ -39,7 +39,7 @@ TURN_STEPS_MAX: Final = 16
 """One turn deletes at most this many times `limits.erased_entries` instances, since commands wait for its write."""
 
 
-class Eraser(Sleeper):
+class Compactor(Sleeper):
     """The deletions of one replica. After a restart they start over, and find only what is left."""
 
     def __init__(
@@ -86,8 +86,8 @@ class Eraser(Sleeper):
     def _awaits_execution(self) -> bool:
         """True if the running protocol deletes its records by itself, and so begins only when a command executes.
 
-        The eraser then waits for that execution too. If it stored the point of compaction earlier, a restart would not
-        give the protocol the event `Compact` again, although the protocol has not stored it.
+        The compactor then waits for that execution too. If it stored the point of compaction earlier, a restart would
+        not give the protocol the event `Compact` again, although the protocol has not stored it.
         """
         return self._epoch_log.current.votes and not isinstance(self._epoch_log.running, Erases)
 

@@ -1,4 +1,4 @@
-"""The intake: the checks that a client's commands pass before they are queued, or read from the local state.
+"""The precheck: the checks that a client's commands pass before they are queued, or read from the local state.
 
 `Engine` passes in every `Submit`, and the reports of the backlog. A command that is rejected here was not proposed, so
 it has certainly not been applied.
@@ -44,7 +44,7 @@ def _passes_doubt(request: Submit) -> bool:
     return is_barrier(request.run) or isinstance(request.waiter, Cleanup)
 
 
-class Intake:
+class Precheck:
     """Accepts or rejects each submission, by the role of this replica, its disk, its memory and its sessions."""
 
     def __init__(

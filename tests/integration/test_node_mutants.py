@@ -682,19 +682,19 @@ MUTANTS = {
         "False",
     ),
     "an-ended-epoch-stays-whole": (
-        "disks/eraser compacted_part",
+        "disks/compactor compacted_part",
         "engine.compactor",
         "epoch_log.erase(epoch, position.low_watermark, count)",
         "{}",
     ),
     "a-retired-voter-keeps-its-log": (
-        "disks/eraser pulled_end",
+        "disks/compactor pulled_end",
         "engine.learner.cleaner",
         "self._ranges += _ranges_of(oldest)",
         "pass",
     ),
     "missed-slots-are-counted": (
-        "disks/eraser fetch_has_replaced",
+        "disks/compactor fetch_has_replaced",
         "protocols.epaxos.garbage",
         "self._skip_missed(lane)",
         "pass",

@@ -287,7 +287,7 @@ _ROWS: Final = {
         *("raft", 1),
     ),
     "a-dead-holder-counts": (
-        ("engine.snapshot.confirmation", "min(self.held, self.copies.common())", "self.held"),
+        ("engine.snapshot.confirmation", "min(self.held, self.holders.common())", "self.held"),
         engine.test_a_full_replica_gets_a_new_majority_if_the_other_holder_is_down,
     ),
     "an-awaited-snapshot-is-replaced": (

@@ -1,6 +1,6 @@
 """The free memory of this replica and of the poorest voter, between two measurements.
 
-The shell measures between turns, and passes the input `FreeMemory`. But one turn may execute a large command, and then
+The node measures between turns, and passes the input `FreeMemory`. But one turn may execute a large command, and then
 admit the next. So once commands have taken much memory since the last measurement, that memory is subtracted from it,
 and `Turn.wanted_bytes` asks for a new one.
 """

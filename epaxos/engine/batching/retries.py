@@ -18,7 +18,7 @@ from epaxos.engine.sessions.stamps import SessionId, Stamp, stamps_of
 from epaxos.ids import BatchNumber
 
 
-class Copies:
+class Retries:
     """Finds the retries among new commands, and answers or holds them."""
 
     def __init__(self, sessions: Sessions, in_flight: InFlight, is_idle: Callable[[SessionId], bool]) -> None:

@@ -1,4 +1,4 @@
-"""Agreement on snapshots: whether enough voters have one, and whether their states are equal.
+"""The confirmation of snapshots: whether enough voters have one, and whether their states are equal.
 
 A snapshot is the state after a *checkpoint*, a point in the order at which all replicas must be equal. Each voter
 announces the number and the hash of its newest one. From those, a snapshot of this replica becomes
@@ -13,14 +13,14 @@ announces the number and the hash of its newest one. From those, a snapshot of t
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.peer_states import Peers
 from epaxos.engine.snapshot.confirmation_records import Comparison
-from epaxos.engine.snapshot.holders import SnapshotCopies
+from epaxos.engine.snapshot.holders import Holders
 from epaxos.engine.snapshot.snapshots import SnapshotManifest, Snapshots
 from epaxos.ids import PeerId
 from epaxos.messages import Kept
 from epaxos.quorums import quorums
 
 
-class Agreement:
+class Confirmation:
     """Counts the announcements of the voters, and says which snapshot of this replica others may rely on."""
 
     def __init__(self, epoch_log: EpochLog, peers: Peers, snapshots: Snapshots) -> None:
@@ -36,14 +36,14 @@ class Agreement:
         epoch = self._epoch_log.current
         self._me = epoch.lane
         self._n = max(1, epoch.configuration.n)
-        self.copies = SnapshotCopies(self._me, self._n)
+        self.holders = Holders(self._me, self._n)
 
     def on_held(self, replica: PeerId, held: Kept) -> bool:
         """Record an announcement. Return True if it comes from this replica or from a present voter."""
         self._held[replica] = max(self._held.get(replica, 0), held.number)
         if replica != self._peers.me and replica not in self._peers.lanes:
             return False
-        self.copies.on_held(self._peers.lanes.get(replica, self._me), held)
+        self.holders.on_held(self._peers.lanes.get(replica, self._me), held)
         return True
 
     def peers_with(self, number: int) -> list[PeerId]:
@@ -61,9 +61,9 @@ class Agreement:
         """
         for manifest in self._snapshots.manifests:
             check = self._snapshots.check_of(manifest)
-            if check.comparison is Comparison.AGREED or self.copies.is_agreed(manifest.number):
+            if check.comparison is Comparison.AGREED or self.holders.is_agreed(manifest.number):
                 found = Comparison.AGREED
-            elif self.copies.differing(manifest.number):
+            elif self.holders.differing(manifest.number):
                 found = Comparison.DISPUTED
             else:
                 found = Comparison.OPEN if is_withdrawal else check.comparison
@@ -103,14 +103,14 @@ class Agreement:
         newest = self._snapshots.manifest
         if newest is None or self.is_disputed(newest):
             return 0
-        return newest.number if newest.number > min(self.held, self.copies.common()) else 0
+        return newest.number if newest.number > min(self.held, self.holders.common()) else 0
 
     def confirm(self, manifest: SnapshotManifest) -> None:
         """Store that enough voters have had this snapshot. That stays true if they die."""
         self._snapshots.record_check(manifest, self._snapshots.check_of(manifest)._replace(is_confirmed=True))
 
     def _is_held(self, manifest: SnapshotManifest) -> bool:
-        """True if enough voters hold this snapshot or a later one (`SnapshotCopies.common`), even of a past epoch.
+        """True if enough voters hold this snapshot or a later one (`Holders.common`), even of a past epoch.
 
         Only the voters of the snapshot's epoch count. Say that A, B and C were the voters, and D and E have joined
         since. Copies at D and E say nothing about a recovery in the old epoch, which asks only A, B and C. If C
@@ -121,7 +121,7 @@ class Agreement:
         break the tie. If it copied the damaged state instead, that state would have a majority.
         """
         if self._epoch_log.is_present(manifest.positions[-1]):
-            return manifest.number <= self.copies.common()
+            return manifest.number <= self.holders.common()
         voters = self._peers.voters_of(self._epoch_log.at(manifest.positions[-1].sccs).configuration)
         copies = sum(voter == self._peers.me or self._held.get(voter, 0) >= manifest.number for voter in voters)
         is_disputed = self.is_disputed(manifest)
@@ -146,13 +146,13 @@ class Agreement:
         lane = self._peers.lanes.get(peer)
         if manifest is None or lane is None or not self._epoch_log.is_present(manifest.positions[-1]):
             return self.confirmed()
-        copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.copies.numbers))
+        copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.holders.numbers))
         is_disputed = self.is_disputed(manifest)
         return manifest if copies > quorums(self._n).f and not is_disputed else self.confirmed()
 
     def is_disputed(self, manifest: SnapshotManifest) -> bool:
         """True if this replica's state has differed from a voter's, and no majority has settled that."""
-        return self.copies.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
+        return self.holders.is_disputed() or self._snapshots.check_of(manifest).comparison is Comparison.DISPUTED
 
     def agreed(self) -> SnapshotManifest | None:
         """Return the confirmed snapshot if a majority has reported its hash.

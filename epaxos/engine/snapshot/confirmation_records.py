@@ -6,7 +6,7 @@ not know that a majority had that state, and would offer it to no new replica, n
 In an older directory the record may be behind the snapshots. So each row names its snapshot by
 checkpoint and hash.
 
-`Agreement` computes the checks, and `Snapshots` stores them.
+`Confirmation` computes the checks, and `Snapshots` stores them.
 """
 
 from collections.abc import Mapping

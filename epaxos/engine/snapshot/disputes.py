@@ -17,9 +17,9 @@ from typing import Final
 from epaxos.engine.apply.results import Results
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.peer_states import Peers
-from epaxos.engine.snapshot.confirmation import Agreement
+from epaxos.engine.snapshot.confirmation import Confirmation
 from epaxos.engine.snapshot.confirmation_records import Comparison
-from epaxos.engine.snapshot.holders import NUMBERS_MAX, SnapshotCopies
+from epaxos.engine.snapshot.holders import NUMBERS_MAX, Holders
 from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.messages import MAX_U64, Kept, Summed
@@ -39,10 +39,10 @@ _OF_RESULTS: Final = (
 class Disputes:
     """Compares the sums of the voters with this replica's, and says whether it is in doubt."""
 
-    def __init__(self, epoch_log: EpochLog, peers: Peers, agreement: Agreement, snapshots: Snapshots) -> None:
+    def __init__(self, epoch_log: EpochLog, peers: Peers, confirmation: Confirmation, snapshots: Snapshots) -> None:
         self._epoch_log = epoch_log
         self._peers = peers
-        self._agreement = agreement
+        self._confirmation = confirmation
         self._snapshots = snapshots
         self.own: deque[Summed] = deque(maxlen=NUMBERS_MAX)
         """The sums that this replica has announced for its last checkpoints."""
@@ -55,8 +55,8 @@ class Disputes:
         """Begin the present epoch. Its voters announce their sums again."""
         epoch = self._epoch_log.current
         self._me = epoch.lane
-        self._sums = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
-        self._totals = SnapshotCopies(epoch.lane, max(1, epoch.configuration.n))
+        self._sums = Holders(epoch.lane, max(1, epoch.configuration.n))
+        self._totals = Holders(epoch.lane, max(1, epoch.configuration.n))
         self._contradicted: dict[ReplicaId, int] = {}
         """For each voter whose sum has differed: the checkpoint at which that was last seen."""
         self._outvoted: set[ReplicaId] = set()
@@ -91,14 +91,14 @@ class Disputes:
         self.doubt = _OF_RESULTS if is_in_doubt else ""
 
     def _count(self, lane: ReplicaId | None, summed: Summed) -> None:
-        for copies, digest in (self._sums, summed.interval), (self._totals, summed.total):
+        for holders, digest in (self._sums, summed.interval), (self._totals, summed.total):
             if digest != NO_SUM:
-                copies.on_held(lane, Kept(number=summed.number, digest=digest, deleted=0))
+                holders.on_held(lane, Kept(number=summed.number, digest=digest, deleted=0))
         if self._sums.differing(summed.number):
             self._contradicted |= dict.fromkeys(self._sums.dissenters(), summed.number)
 
     def compare(self, *, is_withdrawal: bool) -> None:
-        """Decide and store whether this replica is in doubt. Call it after `Agreement.compare`, with its argument.
+        """Decide and store whether this replica is in doubt. Call it after `Confirmation.compare`, with its argument.
 
         A doubt does not end merely because no other state is known. After a restart, this replica knows of no other
         state until its peers have announced theirs again.
@@ -109,9 +109,9 @@ class Disputes:
         is_agreed = {
             each.number: snapshots.check_of(each).comparison is Comparison.AGREED for each in snapshots.manifests
         }
-        if self._agreement.is_disputed(newest):
+        if self._confirmation.is_disputed(newest):
             agreed = max(filter(is_agreed.__getitem__, is_agreed), default=0)
-            if any(self._contradicted.get(lane, 0) > agreed for lane in self._agreement.copies.dissenters()):
+            if any(self._contradicted.get(lane, 0) > agreed for lane in self._confirmation.holders.dissenters()):
                 self.doubt = _OF_STATES
         elif is_withdrawal or (is_agreed[newest.number] and not snapshots.is_writing):
             self.doubt = ""

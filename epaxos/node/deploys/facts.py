@@ -125,7 +125,7 @@ def can_fetch(facts: Facts, loading: int = 0) -> bool:
 
 
 def are_enough(holders: int, voters: int) -> bool:
-    """True if a snapshot at so many voters may be copied to the others. See `Agreement.confirmed_with`."""
+    """True if a snapshot at so many voters may be copied to the others. See `Confirmation.confirmed_with`."""
     return holders > 0 and 2 * (holders + 1) >= voters
 
 

@@ -38,7 +38,7 @@ def retained(cluster, site):
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_eraser_deletes_the_compacted_part_of_an_ended_epoch(protocol, is_restarted):
+def test_compactor_deletes_the_compacted_part_of_an_ended_epoch(protocol, is_restarted):
     """The log is retained for C, which is away, until the epoch has ended and A's disk is tight."""
     cluster = started(protocol, step=2)
     cluster.crash(C)
@@ -65,7 +65,7 @@ def test_eraser_deletes_the_compacted_part_of_an_ended_epoch(protocol, is_restar
 
 
 @FAMILIES
-def test_eraser_deletes_a_voters_own_records_once_compaction_is_in_the_pulled_end_of_their_epoch(protocol):
+def test_compactor_deletes_a_voters_own_records_once_compaction_is_in_the_pulled_end_of_their_epoch(protocol):
     cluster = started(protocol, log_bytes=3_000)
     for _ in range(5):
         write(cluster, B, "<old>")
@@ -87,7 +87,7 @@ def test_eraser_deletes_a_voters_own_records_once_compaction_is_in_the_pulled_en
 
 
 @FAMILIES
-def test_eraser_does_not_count_through_the_slots_that_a_fetch_has_replaced(protocol):
+def test_compactor_does_not_count_through_the_slots_that_a_fetch_has_replaced(protocol):
     cluster = started(protocol, step=1, away_bytes=0)
     write(cluster, A, "<old>")
     cluster.heal(SECOND_US)
@@ -136,7 +136,7 @@ def test_a_protocol_that_deletes_by_itself_misses_no_compaction(tmp_path, event)
 
 
 @FAMILIES
-def test_eraser_deletes_by_time_and_by_the_growth_of_the_log(protocol):
+def test_compactor_deletes_by_time_and_by_the_growth_of_the_log(protocol):
     cluster = started(protocol, step=2)
     cluster.crash(C)
     for _ in range(60):
@@ -153,7 +153,7 @@ def test_eraser_deletes_by_time_and_by_the_growth_of_the_log(protocol):
 
 @FAMILIES
 def test_seeds_of_the_simulator_delete_instances(monkeypatch, protocol):
-    """A simulator that deleted nothing would pass every seed, whatever the eraser does."""
+    """A simulator that deleted nothing would pass every seed, whatever the compactor does."""
     deleted = []
     judge = OfferedRecords.wrote
 

@@ -74,7 +74,7 @@ _ROWS: Final = (
         "epaxos/a-repair-misses-an-announcement",
         "confirmed-and-never-compacted",
         "a repair relies on a snapshot that an earlier incarnation has confirmed, which compaction does not count",
-        ("engine.snapshot.repair", "held = min(held, self._checkpoints.agreement.copies.common())", "pass"),
+        ("engine.snapshot.repair", "held = min(held, self._checkpoints.confirmation.holders.common())", "pass"),
     ),
     (
         "raft/a-finding-ends-on-proof",

@@ -182,7 +182,7 @@ _NEW: Final = (
             name="a-majority-to-lend",
             story="a replica lends its snapshot only while it hears of a majority that keeps it",
             edits=(
-                ("epaxos.engine.snapshot.checkpoints", "self.agreement.confirm(manifests[0])", "pass"),
+                ("epaxos.engine.snapshot.checkpoints", "self.confirmation.confirm(manifests[0])", "pass"),
                 ("epaxos.engine.snapshot.snapshots", "read_checks(log.get(CHECKS))", "read_checks(None)"),
             ),
         ),
@@ -206,8 +206,8 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.snapshot.retention",
-                    "        common = self._agreement.copies.common()\n",
-                    "        common = max(self._agreement.copies.numbers)\n",
+                    "        common = self._confirmation.holders.common()\n",
+                    "        common = max(self._confirmation.holders.numbers)\n",
                 ),
             ),
         ),
@@ -250,7 +250,7 @@ _NEW: Final = (
             edits=(
                 (
                     "epaxos.engine.snapshot.send",
-                    "else checkpoints.agreement.confirmed()",
+                    "else checkpoints.confirmation.confirmed()",
                     "else checkpoints.snapshots.manifest",
                 ),
             ),

@@ -139,7 +139,7 @@ class DoomedLog(Doomed):
         checkpoints = [first, *(each.checkpoint for each in logged), backup.manifest.history[1]]
         assert checkpoints == sorted(checkpoints), where
         for held in (node.engine.checkpoints for node in nodes if node.up):  # it takes all that leaves no gap
-            assert first <= held.history.first_checkpoint or held.agreement.copies.own < first, where
+            assert first <= held.history.first_checkpoint or held.confirmation.holders.own < first, where
         for key in KEYS:
             found, offset = {}, 0
             for each in logged:

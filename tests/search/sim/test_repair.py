@@ -146,7 +146,7 @@ def test_the_repair_test_catches_a_repair_that_is_reported_before_it_is_durable(
 
     monkeypatch.setattr(repair.Repair, "step", on_compaction)
     # As under a package's protocol. Otherwise the compaction would be stored before the next step of the repair.
-    monkeypatch.setattr("epaxos.engine.compactor.Eraser._awaits_execution", lambda self: True)
+    monkeypatch.setattr("epaxos.engine.compactor.Compactor._awaits_execution", lambda self: True)
     with pytest.raises(AssertionError, match="was not stored"):
         for seed in range(20):
             run_seed(seed)

@@ -2,7 +2,7 @@
 
 A seed draws submissions that mix new commands, retries, reads and commands without a session. It also draws the reasons
 to divide them: hot keys, missing time, new operations, a full disk, little memory, cancels, expired keys, new epochs.
-Admission, `Copies`, the session table and `Replies` are real. The protocol and the state machine are played here.
+Admission, `Retries`, the session table and `Replies` are real. The protocol and the state machine are played here.
 """
 
 import traceback
@@ -19,7 +19,7 @@ from epaxos.engine.apply.replies import Replies
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.context import Context
 from epaxos.engine.batching.headroom import LARGE_BYTES, MEASURED_BYTES
-from epaxos.engine.batching.retries import Copies
+from epaxos.engine.batching.retries import Retries
 from epaxos.engine.batching.slices import CommandSlice
 from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.sessions.stamps import (
@@ -159,8 +159,8 @@ class Run:
         self.admission = Admission(me=1, incarnation=1, limits=limits, context=context)
         self.queue = self.admission.queue
         self.in_flight = self.admission.in_flight
-        copies = Copies(sessions, self.in_flight, is_idle=lambda session: rng.random() < 0.1)
-        self.queue.adopt(replace(context, sift_retries=copies.sift, holds_retry=copies.holds))
+        retries = Retries(sessions, self.in_flight, is_idle=lambda session: rng.random() < 0.1)
+        self.queue.adopt(replace(context, sift_retries=retries.sift, holds_retry=retries.holds))
         self.admission.headroom.share_bytes = 4 * LARGE_BYTES
         self.admission.headroom.gauge.on_own(0)
         self.credit = rng.choice([1, 3, 100])
@@ -373,7 +373,7 @@ def test_the_random_steps_reach_every_reason_to_divide_a_slice(monkeypatch) -> N
     for seed in range(40):
         Run(seed).play()
     assert callers >= {
-        *("Copies.sift", "Queue.submit", "Queue._enqueue", "Queue.rejoin", "Headroom._halve", "Headroom._reject"),
+        *("Retries.sift", "Queue.submit", "Queue._enqueue", "Queue.rejoin", "Headroom._halve", "Headroom._reject"),
         *("Admission._without", "Admission._parts", "Admission._place_untimed"),
         *("Replies._deliver", "Replies._answer_partly"),
     }

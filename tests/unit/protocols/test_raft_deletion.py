@@ -31,7 +31,7 @@ def _tell(cluster: ByHand, i: int, event: Event) -> None:
 
 
 def _erase(cluster: ByHand, i: int, upto: int, count: int = 100) -> bool:
-    """Do what the eraser of site `i` does. The records are written with its next turn."""
+    """Do what the compactor of site `i` does. The records are written with its next turn."""
     return cluster.sites[i].engine._runner.erase(upto, count)
 
 

@@ -197,4 +197,4 @@ class _Disputes(WorkloadHooks):
 
 
 def _newest_snapshot(node: Node) -> int:
-    return node.engine.checkpoints.agreement.copies.own
+    return node.engine.checkpoints.confirmation.holders.own
