@@ -13,7 +13,7 @@ from random import Random
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from epaxos.objects.commands import SEED_BYTES, Header
+from epaxos.machines.object_commands import SEED_BYTES, Header
 from epaxos.objects.decided import RUNNING, Decided, KeyClock
 from epaxos.objects.replicated import Replicated
 from epaxos.objects.schema import schema_of

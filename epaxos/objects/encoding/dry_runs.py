@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, NoReturn
 import cbor2
 
 from epaxos._ext.encoder import Encoder
-from epaxos.objects.commands import array_of
+from epaxos.machines.object_commands import array_of
 from epaxos.objects.encoding.converted import fields_reader
 from epaxos.objects.encoding.decoder import Decoder, Forms
 from epaxos.objects.encoding.forms import CONVERTED, Form, Losses, UnknownType, unstored_reader

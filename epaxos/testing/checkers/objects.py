@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import cbor2
 
-from epaxos.objects.commands import SEED_BYTES, Header, command_of
+from epaxos.machines.object_commands import SEED_BYTES, Header, command_of
 from epaxos.objects.encoding.forms import BUILT_IN, BUILT_IN_FORMS, RECORD, REFERENCE, SCALARS
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method

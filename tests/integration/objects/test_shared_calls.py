@@ -10,8 +10,8 @@ import epaxos
 from epaxos.client import shared_calls
 from epaxos.client.link import Link
 from epaxos.engine.sessions.stamps import RESULT_BYTES, WIDE_CALLS, WIDE_WINDOW
+from epaxos.machines.object_commands import parse
 from epaxos.node.embedding import admin_port, object_port
-from epaxos.objects.commands import parse
 from epaxos.objects.proxy import binding_of
 from epaxos.objects.schema import schema_of
 from epaxos.runtime import cbor

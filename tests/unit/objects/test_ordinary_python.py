@@ -10,7 +10,7 @@ import cbor2
 import pytest
 
 import epaxos
-from epaxos.objects.commands import array_of
+from epaxos.machines.object_commands import array_of
 from epaxos.objects.encoding.foresight import readable, unreadable, unsaveable
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import raised, result_of

@@ -14,7 +14,7 @@ import cbor2
 import pytest
 
 import epaxos
-from epaxos.objects.commands import array_of
+from epaxos.machines.object_commands import array_of
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import result_of
 from epaxos.objects.schema import schema_of
