@@ -1,7 +1,7 @@
 """The command that carries calls of a replicated object through the log.
 
 A command is a CBOR array of calls, and a call is `[method, [argument, …]]`, with a map of keyword arguments as a third
-item if there are any. The reply is the array of the calls' outcomes (`outcomes.py`).
+item if there are any. The reply is the array of the calls' outcomes (`objects/outcomes.py`).
 
 The first call has a fourth item, the command's `Header`. An older command may have none, or fewer fields.
 The header of a write names its release (`machines/in_force.py`).
@@ -28,7 +28,7 @@ _SHORT_TEXTS: Final = 24
 
 @quick
 class Header(NamedTuple):
-    """The values that the proposing replica chooses for a command. `decided.py` derives time and chance from them."""
+    """The values that the proposer chooses for a command. `objects/decided.py` derives time and chance from them."""
 
     time_ms: int
     """The cluster time at the proposal, in milliseconds since 1970."""
@@ -39,9 +39,9 @@ class Header(NamedTuple):
     is_legacy: bool
     """True in an older call, whose reply and snapshots have the older format."""
     signatures: Mapping[str, bytes] = {}
-    """The proposer's signature of each method that writes (`signatures.py`), by the name that its calls carry."""
+    """The proposer's signature (`objects/signatures.py`) of each method that writes, by its name in calls."""
     marks: Mapping[str, str] = {}
-    """In a write: the hash of the proposer's release under `RELEASE`, or older marks (`releases/older.py`)."""
+    """In a write: the hash of the proposer's release under `RELEASE`, or older marks (`objects/releases/older.py`)."""
     ignores_warnings: bool = False
     """True if no filter may turn a warning within the write into its result."""
     version: int = 0

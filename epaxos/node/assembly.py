@@ -39,7 +39,7 @@ from epaxos.machines.release import differences
 from epaxos.net.compression import HAS_ZSTD
 from epaxos.net.inbox import Inbox
 from epaxos.net.loop import open_loop
-from epaxos.net.tcp import LOOKUP_US, Network, TcpNetwork
+from epaxos.net.tcp import LOOKUP_US, Network
 from epaxos.node.backup.export import Exports
 from epaxos.node.calls.coalescer import Coalescer
 from epaxos.node.config import Config
@@ -63,6 +63,7 @@ from epaxos.node.peers.host_check import PeerHosts
 from epaxos.node.peers.links import LinkLimits, Links
 from epaxos.node.peers.rollback_check import RollbackCheck
 from epaxos.node.peers.roster import NOBODY, Roster
+from epaxos.node.peers.tcp_network import TcpNetwork
 from epaxos.node.ports.front_ends import FrontEnds
 from epaxos.node.security.exposure import Exposure
 from epaxos.node.security.tls import Tls

@@ -8,7 +8,7 @@ import abc
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from time import monotonic
@@ -24,7 +24,7 @@ from epaxos.errors import LogTruncated, Rejected, Unknown
 from epaxos.machines.spool import Room, Spool
 from epaxos.node.calls.dispatcher import Dispatcher
 from epaxos.node.calls.log_end import LogEnd
-from epaxos.node.driver import Driver
+from epaxos.node.driver import Driver, Running
 from epaxos.node.key_followers import KeyFollowers
 from epaxos.runtime.bridge import Bridge
 from epaxos.storage.damage import SpoiledRecord
@@ -47,9 +47,6 @@ _NO_CHECKPOINT: Final = (
     "this replica's state was reset, so it gives entries only after the next checkpoint. A voter takes that once it "
     "reaches a quorum. Try again, or read at another replica"
 )
-
-Running = Callable[[], Awaitable[Driver | None]]
-"""A function that returns the running driver, after a restart if need be, or None if the replica has ended."""
 
 
 class _SnapshotFields(NamedTuple):

@@ -9,6 +9,7 @@ hands the write batch to the store. The store reports back with the input `Synce
 run only between turns. Commands that arrive during one turn are batched in the next.
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
@@ -273,3 +274,7 @@ def _reject(item: Input) -> None:
         item.waiter.fail(0, 1, error)
     elif isinstance(item, AskCheckpoint):
         item.waiter(error)
+
+
+Running = Callable[[], Awaitable[Driver | None]]
+"""A function that returns the running driver, after a restart if need be, or None if the replica has ended."""

@@ -24,7 +24,7 @@ from epaxos.machines.interface import (
     OtherCode,
     StateMachine,
 )
-from epaxos.net.tcp import Network, TcpNetwork, reserve
+from epaxos.net.tcp import Network, reserve
 from epaxos.node.config import Config
 from epaxos.node.deploys.missing_machine import claim
 from epaxos.node.driver import Driver
@@ -34,6 +34,7 @@ from epaxos.node.membership.role import READ_REPLICA, Joining
 from epaxos.node.observe.logger import Log
 from epaxos.node.peers.hello import fingerprint
 from epaxos.node.peers.roster import Roster
+from epaxos.node.peers.tcp_network import TcpNetwork
 from epaxos.node.security.exposure import check_ports
 from epaxos.node.stop import follow_stops
 from epaxos.protocols.interface import NEVER

@@ -25,7 +25,7 @@ from epaxos.bench.harness.cell import CellError, run_cell
 from epaxos.bench.harness.cluster import ClusterSpec
 from epaxos.bench.load.workload import CellLoad
 from epaxos.errors import ConfigError
-from epaxos.net.tcp import SLOW_START
+from epaxos.node.peers.tcp_network import SLOW_START
 from epaxos.runtime.terminal.pidfd import pidfd_open, pidfd_send_signal
 from epaxos.topology import Matrix
 from epaxos.topology.__main__ import topology

@@ -7,27 +7,14 @@ from typing import Any
 from epaxos.errors import ConfigError
 from epaxos.machines.hosted import HostedMachine
 from epaxos.machines.interface import BatchMachine, DurableMachine, StateMachine
-from epaxos.node.backup.file import Progress, open_backup, quiet
+from epaxos.node.backup.file import Progress, open_backup
 from epaxos.node.backup.playback import apply
 from epaxos.node.backup.recover import recovered
-from epaxos.objects.machine import ObjectMachine
-from epaxos.objects.replicated import Replicated
 from epaxos.storage.identity import takes_machine
 
 
-def load_state(
-    source: str | Path, machine: StateMachine | BatchMachine | Replicated, *, progress: Progress | None = None
-) -> dict[str, Any]:
-    """Give a new machine the state of a backup file, or that which `recover` finds in one stopped directory. It blocks.
-
-    A database is committed. Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError
-    and MachineError.
-    """
-    if isinstance(machine, Replicated):
-        return load_state(source, ObjectMachine(lambda: machine), progress=progress)
-    if not isinstance(machine, StateMachine | BatchMachine):
-        raise TypeError(f"machine is a new StateMachine or Replicated object, not {machine!r}")
-    path, progress = Path(source), progress or quiet
+def load_machine(path: Path, machine: StateMachine | BatchMachine, progress: Progress) -> dict[str, Any]:
+    """Do the work of `epaxos.load_state`, for a state machine."""
     with ExitStack() as stack:
         if path.is_dir():
             backup, _ = stack.enter_context(recovered([path], progress))

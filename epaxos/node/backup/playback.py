@@ -14,8 +14,8 @@ from epaxos.machines.in_force import NO_CODE, NOT_IN_FORCE, InForce
 from epaxos.machines.interface import SNAPSHOT_VERSIONS, BatchMachine, StateMachine
 from epaxos.machines.object_commands import RELEASE, SWITCH, Header, parse
 from epaxos.machines.opaque import OpaqueMachine
+from epaxos.machines.revisions import OLDER_SWITCH, Revisions, revisions_in
 from epaxos.node.backup.file import Backup
-from epaxos.objects.releases.older import OLDER_SWITCH, Revisions, revisions_in
 from epaxos.packing import count_commands, without_engine_entries
 from epaxos.storage.memory import MemoryDisk
 

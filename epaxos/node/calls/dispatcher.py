@@ -104,7 +104,7 @@ class Dispatcher:
         self._waiting.unpark_all()
 
     async def running(self) -> Driver | None:
-        """See `consumer.Running`. Between two incarnations it waits for the next."""
+        """See `driver.Running`. Between two incarnations it waits for the next."""
         while self.attached is None or self.attached.is_closed:
             if self.is_last:
                 return None

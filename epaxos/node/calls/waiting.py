@@ -16,7 +16,7 @@ import trio
 from epaxos.errors import Rejected
 from epaxos.machines.interface import DescribedMachine
 from epaxos.node.calls.retries import check_seconds
-from epaxos.node.consumer import Running
+from epaxos.node.driver import Running
 
 Wait = Callable[[bytes], Awaitable[bytes]]
 """A function that waits for a change at one replica, as `await_change` does."""

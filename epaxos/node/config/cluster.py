@@ -7,18 +7,16 @@ names the key, its line, the value and what is allowed. For an unknown key it na
 import dataclasses
 import difflib
 import hashlib
-import ipaddress
 import re
-import socket
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId
+from epaxos.net.address import Address
 from epaxos.node.config.limits import BadValue, LimitsConfig, dotted
 from epaxos.node.config.security import (
     DEFAULT_USER,
@@ -39,56 +37,12 @@ from epaxos.quorums import MAX_REPLICAS
 
 NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _NAME_ALLOWED: Final = "1 to 64 letters, digits, '-' or '_'"
-_HOST: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*\.?")
-_NUMERIC: Final = re.compile(r"[0-9.]+")
 _KEY: Final = re.compile(r"\s*[\w-]*(\s*\.\s*[\w-]*)*\s*")
 _HARMLESS: Final = re.compile(
     r"(?!.*(pass|secret))(cluster|leader|limit|protocol|raft|replica|tls|trusted)[\w.]*=[\w.:\[\]-]*"
 )
 """An override that an error may repeat. Any other may be a secret under a mistyped key."""
 LOG_LEVELS: Final = ("info", "warning", "error")
-EVERY_HOST: Final = "*"
-"""In an address to listen on: all addresses of the machine, in IPv4 and IPv6."""
-
-
-class Address(NamedTuple):
-    """An address to listen on. Port 0 lets the system choose one."""
-
-    host: str
-    port: int
-
-    @classmethod
-    def parse(cls, text: str, *, to_listen: bool = False) -> Address:
-        """Read `host:port` or `[v6]:port`; spaces around it do not count. Raises ValueError saying what is wrong.
-
-        An address `to_listen` on may have `EVERY_HOST`.
-        """
-        if "@" in text or "://" in text:
-            raise ValueError("expected host:port, without a scheme, a user or a password")
-        host, colon, port = (part.strip() for part in text.rpartition(":"))
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
-        elif ":" in host:
-            raise ValueError("an IPv6 address stands in brackets: [::1]:7400")
-        if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
-            raise ValueError("expected host:port with a port from 0 to 65535")
-        return cls(host if to_listen and host == EVERY_HOST else _host(host), int(port))
-
-    def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-
-def _host(text: str) -> str:
-    """Return a host in the ASCII form for a lookup. Raises ValueError for one that no lookup takes."""
-    with suppress(ValueError, OSError):
-        if ":" in text:
-            return str(ipaddress.IPv6Address(text))
-        host = text.encode("idna").decode()
-        if _NUMERIC.fullmatch(host):
-            socket.inet_aton(host)
-        if _HOST.fullmatch(host):
-            return host
-    raise ValueError(f"{text!r} is not a host: use an IP address or a name such as ca.example.org")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,8 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from epaxos.errors import ConfigError
-from epaxos.node.config.cluster import NAME, Address, Config, ReplicaConfig, nearest
+from epaxos.net.address import Address
+from epaxos.node.config.cluster import NAME, Config, ReplicaConfig, nearest
 from epaxos.node.config.security import LoginConfig, Secret, TlsConfig
 
 DEFAULT_PORT: Final = 6379

@@ -24,11 +24,11 @@ import trio.testing
 import epaxos
 from epaxos.bench.harness.ports import free_ports
 from epaxos.machines.interface import PlainLog
-from epaxos.net.tcp import TcpNetwork
 from epaxos.node.driver import Driver
 from epaxos.node.embedding.admin_port import serve_admin
 from epaxos.node.health.watchdog import Watchdog
 from epaxos.node.observe.outlet import Outlet
+from epaxos.node.peers.tcp_network import TcpNetwork
 from epaxos.runtime import system, threads
 from epaxos.storage.syncer import PureWorker, Syncer
 from tests.conftest import WITHIN_S

@@ -14,6 +14,7 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.net import tcp
 from epaxos.node.config import Address
 from epaxos.node.observe.logger import Log
+from epaxos.node.peers import tcp_network
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.conftest import WITHIN_S
 from tests.support.cluster import History
@@ -67,7 +68,7 @@ async def test_a_call_goes_to_the_last_address_that_a_name_server_gave() -> None
     names = NameServer()
     async with here, moved:
         for answers in product(([], ["127.0.0.1"], ["127.0.0.2"]), repeat=3):
-            network, known = tcp.TcpNetwork(config, 0), []
+            network, known = tcp_network.TcpNetwork(config, 0), []
             for names.hosts in answers:
                 if known := names.hosts or known:
                     async with await network.dial(1) as stream:
@@ -83,10 +84,10 @@ async def test_a_call_goes_to_the_last_address_that_a_name_server_gave() -> None
 async def test_a_start_warns_of_slow_start_on_links_to_other_machines(
     host: str, setting: str, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp, "SLOW_START", tmp_path / "setting")
-    tcp.SLOW_START.write_text(f"{setting}\n")
+    monkeypatch.setattr(tcp_network, "SLOW_START", tmp_path / "setting")
+    tcp_network.SLOW_START.write_text(f"{setting}\n")
     said = io.StringIO()
-    (listener,) = await tcp.TcpNetwork(two_at(host), 0, Log("A", out=said)).listen()
+    (listener,) = await tcp_network.TcpNetwork(two_at(host), 0, Log("A", out=said)).listen()
     await listener.aclose()
     assert ("net.ipv4.tcp_slow_start_after_idle=0" in said.getvalue()) == warns
 

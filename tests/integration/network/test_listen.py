@@ -12,9 +12,10 @@ import trio
 
 from epaxos.errors import AddressUnavailable, ConfigError
 from epaxos.net import tcp
-from epaxos.net.tcp import Eager, TcpNetwork, listen_on, reserve
+from epaxos.net.tcp import Eager, listen_on, reserve
 from epaxos.node.config import Address, Config
 from epaxos.node.observe.logger import Log
+from epaxos.node.peers.tcp_network import TcpNetwork
 from epaxos.runtime.terminal.console import EXIT_FAILED, exit_code
 
 pytestmark = pytest.mark.trio

@@ -25,7 +25,7 @@ TOOLS = (
     *("epaxos.cli.lock", "epaxos.runtime.terminal.process_group", "epaxos.cli.top", "epaxos.runtime.device_clock"),
 )
 """They run only on some systems, and `system.demand` refuses the others."""
-OPTIONAL = ("epaxos.node.health.heap", "epaxos.net.tcp")
+OPTIONAL = ("epaxos.node.health.heap", "epaxos.node.peers.tcp_network")
 """They read files of Linux, and do without."""
 
 
