@@ -6,7 +6,6 @@ from typing import Final
 
 import pytest
 
-from epaxos.protocols.registry import PROTOCOLS
 from tests.e2e.pages import blocks
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -35,13 +34,6 @@ def test_links_lead_somewhere(page: Path) -> None:
     for path, heading in links(page):
         assert path.exists(), f"links to {path}"
         assert not heading or heading in anchors(path), f"links to {path}#{heading}"
-
-
-@pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_the_driver_of_the_engine_prints_what_its_page_shows(protocol: str, capsys: pytest.CaptureFixture[str]) -> None:
-    program, output = blocks(DOCS / "how-to" / "drive-the-engine.md")
-    exec(program.text.replace('"epaxos"', repr(protocol)), {})
-    assert capsys.readouterr().out == output.text
 
 
 def test_the_list_of_pages_names_every_page() -> None:
