@@ -1,4 +1,4 @@
-"""One closed-loop load on a system of real processes. `peers` and `throughput` both measure through it.
+"""One closed-loop load on a system of real processes.
 
 For each load the system starts on empty data, and is stopped afterwards: the heap that one load leaves behind can halve
 the cost of the next.

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from epaxos.bench.catalog import EXPERIMENTS
+from epaxos.bench.catalog import reader_of
 from epaxos.bench.harness.options import JSON, warn_unused
 from epaxos.bench.report.conclusions import cores, is_model
 from epaxos.bench.report.document import complete, differences, read
@@ -24,7 +24,7 @@ def changes(old: Result, new: Result) -> list[dict[str, Any]]:
     """
     if old["what"] != new["what"]:
         raise ConfigError(f"a result of {old['what']} and one of {new['what']} have no metric in common")
-    metrics = EXPERIMENTS[new["what"]].metrics
+    metrics = reader_of(new["what"]).metrics
     before = dict(metrics(old))
     return [
         key._asdict() | {"old": before[key], "new": now, "change": now / before[key] - 1 if before[key] else 0.0}

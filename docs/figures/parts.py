@@ -4,6 +4,7 @@ import os
 import shlex
 from typing import Final, NamedTuple
 
+from epaxos.bench.catalog import EXPERIMENTS
 from epaxos.bench.harness.options import DEFAULT_MATRIX
 from epaxos.topology import load
 
@@ -14,9 +15,13 @@ class Part(NamedTuple):
     is_real: bool
     """True if it needs an idle machine. A virtual one gives the same result on any."""
     command: str
-    """The arguments of `epaxos bench`. `{cores}` stands for as many sites as this machine has cores."""
+    """The arguments of `program`. `{cores}` stands for as many sites as this machine has cores."""
     trial: str = ""
     """Further arguments that make it small."""
+
+    def program(self) -> str:
+        """Return the module, with its first argument, that has the experiment."""
+        return "epaxos bench" if self.command.split()[0] in EXPERIMENTS else "tests.benchmarks"
 
     def arguments(self) -> list[str]:
         """Return the command for this machine. A cluster on links needs two sites, and the matrix has only five."""

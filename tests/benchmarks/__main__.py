@@ -6,16 +6,17 @@ from typing import Final
 import click
 
 from epaxos.runtime.terminal.console import Commands, run_line
-from tests.benchmarks import catchup, elections, hotkey, kill, powercut, recovery, sessions
+from tests.benchmarks import catchup, checkpoint, elections, growth, hotkey, powercut, recovery
 
 EXPERIMENTS: Final = {
-    each.EXPERIMENT.name: each.EXPERIMENT for each in (catchup, elections, hotkey, recovery, kill, powercut, sessions)
+    each.EXPERIMENT.name: each.EXPERIMENT
+    for each in (catchup, checkpoint, elections, growth, hotkey, powercut, recovery)
 }
 
 
 @click.group(cls=Commands, commands=[each.command() for each in EXPERIMENTS.values()])
 def bench() -> None:
-    """Measure how this checkout copes with faults and hot keys."""
+    """Measure how this checkout copes with faults, hot keys, checkpoints and long loads."""
 
 
 if __name__ == "__main__":

@@ -160,7 +160,7 @@ def checkpoint(**chosen: Any) -> CheckpointOptions:
     """Measure the effect of checkpoints on tail latency, in virtual time.
 
     \b
-    Example: epaxos bench checkpoint --matrix gryff5
+    Example: python -m tests.benchmarks checkpoint --matrix gryff5
     """
     if chosen["embedded"]:
         warn_unused("with --embedded", "checkpoint_bytes")

@@ -155,7 +155,7 @@ def growth(**chosen: Any) -> GrowthOptions:
     Three replicas overwrite the same keys. At the end one is restarted.
 
     \b
-    Example: epaxos bench growth --commands 1000000
+    Example: python -m tests.benchmarks growth --commands 1000000
     """
     check_writable("--plot", chosen["plot"])
     if chosen["plot"] is not None and not charts.available():

@@ -12,8 +12,8 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from epaxos.bench.__main__ import bench
 from epaxos.protocols.registry import BASELINES
+from tests.search.cli import search
 from tests.search.soak import bounds, faults
 from tests.search.soak.faults import FAULTS, Fault
 
@@ -35,7 +35,7 @@ def soak(tmp_path, monkeypatch):
 
     def run(*arguments):
         line = ["soak", *SMALL.split(), "--matrix", str(matrix), "--out", str(out), *arguments]
-        ran = CliRunner().invoke(bench, line, catch_exceptions=False)
+        ran = CliRunner().invoke(search, line, catch_exceptions=False)
         result = json.loads(out.read_text())
         assert ran.exit_code == bool(result["wrong"]) == len(list(tmp_path.glob("epaxos-soak-*")))
         return result
@@ -63,7 +63,7 @@ def test_the_series_of_changes_passes(tmp_path, monkeypatch):
     matrix.write_text("".join(f"{a},{b},10\n" for a, b in itertools.combinations("ABCDE", 2)))
     line = "members --state-mb 2 --write-mb 0.1 --pause-seconds 0.1 --wait-seconds 200 --json"
     arguments = [*line.split(), "--set", "limits.checkpoint_bytes=1000000", "--matrix", str(matrix)]
-    result = json.loads(CliRunner().invoke(bench, arguments, catch_exceptions=False).stdout.splitlines()[-1])
+    result = json.loads(CliRunner().invoke(search, arguments, catch_exceptions=False).stdout.splitlines()[-1])
     assert result["wrong"] == []
     assert sum(each["snapshots"] for each in result["episodes"]) >= 5
 

@@ -1,6 +1,7 @@
-"""The options and help of `python -m tests.search`."""
+"""The options and help of the searches that share the conventions of `epaxos`, such as `--json`."""
 
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,14 +12,15 @@ from epaxos.cli.options import json_option
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.runtime import system
 from epaxos.runtime.terminal.console import Commands, Console, run_line
+from tests.search.soak import command as soak, members
 
 
-@click.group(cls=Commands)
-def kit() -> None:
+@click.group(cls=Commands, commands=[soak.EXPERIMENT.command(), members.EXPERIMENT.command()])
+def search() -> None:
     """Search for faults in this checkout."""
 
 
-@kit.command()
+@search.command()
 @click.option("--seeds", metavar="A..B", callback=seed_range, default="1..100", help="Run these seeds.")
 @click.option("--seed", type=click.IntRange(min=0), metavar="N", help="Run one seed and show its steps.")
 @click.option("--trace", is_flag=True, help="With --seed: also print the logs of the replicas.")
@@ -27,7 +29,9 @@ def kit() -> None:
     type=click.Choice(["keys", "embedded", "first_starts", "bootstraps", "store"]),
     help="One load, instead of all.",
 )
-@click.option("--jobs", type=click.IntRange(min=1), default=os.cpu_count() or 1, help="The number of processes.")
+@click.option(
+    "--jobs", type=click.IntRange(min=1), default=os.process_cpu_count() or 1, help="The number of processes."
+)
 @json_option
 def operations(seeds: range, seed: int | None, trace: bool, load: str | None, jobs: int, as_json: bool) -> int:
     """Test whole replicas under an operator who makes mistakes: changes, backups, repairs and deploys."""
@@ -41,7 +45,7 @@ def operations(seeds: range, seed: int | None, trace: bool, load: str | None, jo
     return one(seed, load=load, trace=trace, console=Console(as_json))
 
 
-@kit.command()
+@search.command()
 @click.option("--scope", "scopes", multiple=True, metavar="NAME", help="Explore this scope.")
 @click.option("--list", "listing", is_flag=True, help="List the scopes.")
 @click.option("--states-max", type=click.IntRange(min=1), help="With --scope: stop after about this many states.")
@@ -102,7 +106,7 @@ def model(
     return module.explore(scopes, states_max=states_max, out=out, console=console)
 
 
-@kit.command()
+@search.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.option("--quick", is_flag=True, help="Only the mutants that a short search kills.")
 @click.option("--protocol", type=click.Choice(list(PROTOCOLS)), help="Only the mutants of this protocol.")
@@ -142,4 +146,8 @@ def mutants(
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command line and return the exit code."""
-    return run_line(kit, "python -m tests.search", arguments)
+    return run_line(search, "python -m tests.search", arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(run())

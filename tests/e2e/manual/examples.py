@@ -18,7 +18,6 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 SMALLER: Final = {
     "epaxos demo": "--seconds 1 --matrix mine.toml",
     r"epaxos sim(?!.* --seed )": "--seeds 1..2 --jobs 1",
-    "epaxos bench checkpoint": "--seconds 1 --rate 20 --matrix mine.toml",
     "epaxos bench compare(?!.* --trace )": "--seconds 1 --clients 1",
     "epaxos bench compare(?!.* --slow )": "--backend virtual",
     "epaxos bench compare.* --slow ": "--slow 2 --rates 5 --protocols epaxos",
@@ -27,12 +26,11 @@ SMALLER: Final = {
     "epaxos bench contention .*--each-victim": "--loads death --systems raft-tuned --matrix mine.toml",
     "epaxos bench failover": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
     "epaxos bench site": "--start now --seconds 1 --clients 1",
-    "epaxos bench throughput": "--clients 1 --seconds 0.3 --replicas 1",
 }
 """Examples that take from ten seconds to an hour -> options that are appended, and override the printed ones."""
 
 NOT_RUN: Final = {
-    r"make |cp bench\.html|\S*python -m pytest": "it builds, tests or changes the checkout itself",
+    r"make |cp bench\.html|\S*python -m (pytest|tests\.)": "it builds, tests or changes the checkout itself",
     "apt-get |pip ": "it installs packages",
     r"python \w+\.py": "the program needs its peers; tests/e2e/test_examples.py runs them together",
     r".*epaxos run office:|SITE=\w+ |curl .*localhost:800": "tests/e2e/test_box_office.py runs the service",
@@ -55,9 +53,7 @@ NOT_RUN: Final = {
     "epaxos (import|export) ": "it needs a Redis server; tests/e2e/test_move.py runs both commands",
     "epaxos .*(relay|mencius)": "it needs that package; tests/e2e/test_outside_protocols.py installs and runs both",
     "epaxos topology machine": "it boots a kernel; tests/e2e/test_netem.py runs such a machine",
-    "epaxos bench (growth|members|peers|redis|soak)": (
-        "it loads real clusters for a long time; tests/e2e runs the experiment at a smaller size"
-    ),
+    "epaxos bench peers": ("it loads real clusters for a long time; tests/e2e runs the experiment at a smaller size"),
 }
 """The beginning of an example -> why it is only parsed here."""
 

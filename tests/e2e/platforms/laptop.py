@@ -143,5 +143,5 @@ def test_the_demo():
 def test_what_cannot_work_says_so_in_one_sentence():
     write_config("CA")
     lines = ["topology up gryff5", "topology status", "replica CA --data CA --clock-device x"]
-    for line in lines + ["lock job -- x", "top", "bench throughput"] * IS_WINDOWS:
+    for line in lines + ["lock job -- x", "top", "bench peers"] * IS_WINDOWS:
         assert re.fullmatch(r"epaxos: [^.]* needs Linux[^.]*", run(*line.split(), code=2).splitlines()[-1])

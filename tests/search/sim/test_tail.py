@@ -6,13 +6,13 @@ import pytest
 from click.testing import CliRunner
 
 from epaxos import topology
-from epaxos.bench.__main__ import bench as commands
 from epaxos.bench.harness.conditions import LossyBench, links_of
 from epaxos.bench.harness.virtual import SECOND_US, VirtualBench
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT
 from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.protocols.epaxos.hot_keys.contention import Notice
 from epaxos.topology import bounds
+from tests.benchmarks.__main__ import bench as commands
 
 MATRIX = topology.load("gryff5")
 FIXED_US = 9 * SECOND_US

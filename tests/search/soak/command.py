@@ -1,4 +1,4 @@
-"""`epaxos bench soak`: its flags and its table."""
+"""`python -m tests.search soak`: its flags and its table."""
 
 from collections.abc import Callable
 from dataclasses import asdict
@@ -137,7 +137,7 @@ def soak(sites: str, faults: str, **chosen: Any) -> SoakOptions:
     with 1. It needs no root. An absence writes more than limits.away_bytes (1 GiB) to each replica, under TMPDIR.
 
     \b
-    Example: epaxos bench soak --seconds 1200 --state-mb 200 --protocol raft
+    Example: python -m tests.search soak --seconds 1200 --state-mb 200 --protocol raft
     """
     names = choose(chosen["matrix"], sites).sites[: None if sites else SITES_MIN]
     if not SITES_MIN <= len(names) <= MAX_REPLICAS:

@@ -1,4 +1,4 @@
-"""`epaxos bench members`: the load and the checks of a soak, through a fixed series of changes."""
+"""`python -m tests.search members`: the load and the checks of a soak, through a fixed series of changes."""
 
 import itertools
 from collections.abc import AsyncIterator, Sequence
@@ -112,11 +112,11 @@ _SHARED: Final = ("protocol", "matrix", "mbit_per_s", "state_mb", "rate_per_s", 
 def members(sites: str, **chosen: Any) -> SoakOptions:
     """Replace each of three members, one of them dead; grow to five, shrink to three; then run each protocol in turn.
 
-    Real replicas run on five sites of the matrix, under the load and the checks of `epaxos bench soak`. One
+    Real replicas run on five sites of the matrix, under the load and the checks of `python -m tests.search soak`. One
     lock must stay held throughout, and the clients of the remaining sites are timed. Exit 1 if a check fails.
 
     \b
-    Example: epaxos bench members --state-mb 200
+    Example: python -m tests.search members --state-mb 200
     """
     names = choose(chosen["matrix"], sites).sites[: None if sites else SITES]
     if len(names) != SITES:

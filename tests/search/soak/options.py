@@ -9,7 +9,7 @@ MB: Final = 1_000_000
 
 @dataclass(frozen=True, kw_only=True)
 class SoakOptions:
-    """The cluster, the load, the faults and the time limits. `epaxos bench soak --help` explains each."""
+    """The cluster, the load, the faults and the time limits. `python -m tests.search soak --help` explains each."""
 
     matrix: str
     sites: tuple[str, ...]
@@ -27,7 +27,7 @@ class SoakOptions:
     seed: int
     local_reads: bool = False
     wait_s: float = 0.0
-    """Only for `epaxos bench members`."""
+    """Only for `python -m tests.search members`."""
 
     @property
     def link_bytes_per_s(self) -> float:

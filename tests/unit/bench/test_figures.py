@@ -11,6 +11,7 @@ from docs.figures import __main__ as program, pages, verdicts
 from docs.figures.parts import OPTIONAL, PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
+from tests.benchmarks import __main__ as maintainers
 
 
 def test_the_pages_show_the_raw_results(repository):
@@ -71,8 +72,10 @@ def test_a_report_begins_with_its_chart_and_repeats_no_title(repository, monkeyp
 
 
 def test_the_commands_are_accepted_and_make_bench_repeats_the_first(repository):
-    for name, *words in ([*part.arguments(), *shlex.split(part.trial)] for part in PARTS.values()):
-        bench.commands[name].make_context(name, words)
+    programs = {"epaxos bench": bench, "tests.benchmarks": maintainers.bench}
+    for part in PARTS.values():
+        name, *words = *part.arguments(), *shlex.split(part.trial)
+        programs[part.program()].commands[name].make_context(name, words)
     assert f"{PARTS['latency'].command} --out" in (repository / "Makefile").read_text()
 
 
