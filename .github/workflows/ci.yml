@@ -152,7 +152,7 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - run: make compiled test
+      - run: make test && .venv/bin/python -P tests/support/compiled.py
 
   wheels:
     if: github.event_name != 'pull_request'

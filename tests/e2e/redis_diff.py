@@ -1,4 +1,4 @@
-"""The long comparison with Redis: `python -m tests.e2e.redis_diff [--commands N] [--replicas 1,5] [--seed S]`.
+"""The long comparison with Redis: `python -m tests.search redis [--commands N] [--replicas 1,5] [--seed S]`.
 
 First one replica and Redis share a clock that the test moves, so that ends of keys pass. Then each has its own.
 """
@@ -72,7 +72,7 @@ def _run(comparison: Comparison, commands: int, seed: int, title: str) -> None:
 
 def main() -> None:
     """Exits with 1 and the history of the first reply that differs."""
-    options = argparse.ArgumentParser(description="the same random commands to Redis and to replicas")
+    options = argparse.ArgumentParser("python -m tests.search redis", description=__doc__)
     options.add_argument("--commands", type=int, default=200_000, help="for each comparison")
     options.add_argument("--replicas", default="1,5", help="sizes of clusters, one after the other")
     options.add_argument("--seed", type=int, default=1000)

@@ -29,7 +29,7 @@ from tests.support.sentinels import SentinelCluster
 PACKAGES: Final = ENVIRONMENTS / "redis-8" / "bin" / "python"
 pytestmark = [
     *(pytest.mark.e2e, pytest.mark.alone, pytest.mark.trio, needs_node),
-    pytest.mark.skipif(not PACKAGES.exists(), reason="`make .venv/packages/redis-8/.installed` installs celery"),
+    pytest.mark.skipif(not PACKAGES.exists(), reason="`.ci/install packages redis-8` installs celery"),
 ]
 
 PAGE: Final = (Path(__file__).parents[2] / "docs" / "how-to" / "fail-over.md").read_text()

@@ -1,4 +1,4 @@
-"""List the operands of `and` and `or` in EPaxos that never decide: `python -m tests.search.operands [SEEDS [TEST…]]`.
+"""List the operands of `and` and `or` in EPaxos that never decide: `python -m tests.search operands [SEEDS [TEST…]]`.
 
 An operand *decides* when its expression would have another value without it. If it never does, it can be deleted and no
 check notices, although its line has run. By default this runs the seeds of `.ci/run`, and its tests that drive whole
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import pytest
 
+from tests.search import explain_if_asked
 from tests.support.levels import ROOT
 from tests.support.rewriting import rewrite_imports
 
@@ -122,4 +123,5 @@ def main(seeds: str = str(SEEDS), *tests: str) -> None:
 
 
 if __name__ == "__main__":
+    explain_if_asked(__doc__)
     main(*sys.argv[1:])

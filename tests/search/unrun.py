@@ -1,4 +1,4 @@
-"""List the functions that neither the tests nor the seeds of `.ci/run` run: `python -m tests.search.unrun [TEST…]`.
+"""List the functions that neither the tests nor the seeds of `.ci/run` run: `python -m tests.search unrun [TEST…]`.
 
 With tests, it runs only those. It counts what child processes run, unless they are killed. The list is for a reader,
 and fails nothing: a function on it needs a test, unless the release check runs it.
@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from tests.search import explain_if_asked
 from tests.support.levels import CHANGE, PYTEST, ROOT
 
 SOURCES = ("epaxos", "bench", "topology")
@@ -58,4 +59,5 @@ def main(*tests: str) -> None:
 
 
 if __name__ == "__main__":
+    explain_if_asked(__doc__)
     main(*sys.argv[1:])

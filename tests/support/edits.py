@@ -1,6 +1,6 @@
 """A seeded random test of edited code: a machine, an object or SQLite goes through deploys, rollbacks and crashes.
 
-python -m tests.support.edits 0 1000    # from the first seed to below the second
+python -m tests.search edits 1..1000
 
 No acknowledged payment may ever show another amount. Each refusal must end by the step that its message names, and
 unedited code must never be refused.
@@ -9,15 +9,12 @@ A machine's commands carry no hash, so only the replay sees an edit without a ve
 command is under way and no voter has missed one. The guarantees name that limit.
 """
 
-import gc
 import io
 import itertools
 import os
 import random
 import re
-import sys
 import tempfile
-import traceback
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -344,19 +341,3 @@ def run(seed):
     """Run one seed, and return what happened."""
     draw_order_from(seed)
     return trio.run(_live, seed, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-if __name__ == "__main__":
-    total, failed = Counter(), []
-    for each in range(*map(int, sys.argv[1:])):
-        gc.collect()
-        gc.freeze()  # each restart collects garbage
-        try:
-            total += run(each)
-        except Exception as error:  # noqa: BLE001
-            failed.append(each)
-            while isinstance(error, ExceptionGroup):
-                error = error.exceptions[0]
-            print(f"seed {each}:", *traceback.format_exception(error, limit=-2), flush=True)
-    print(f"failed seeds: {failed}; the others had {dict(total)}")
-    sys.exit(bool(failed))

@@ -46,18 +46,42 @@ class Level(NamedTuple):
 
 
 PYTEST: Final = "python -m pytest -q -n auto --dist worksteal"
+SEARCH: Final = "python -m tests.search"
 LOADS: Final = ("log", "versions", "leased-versions", "disputes")
 """The loads that the mix of seeds lacks. Forty seeds meet every protocol and size."""
 NEWEST_SQLITE: Final = ".venv/tools/conda/sqlite/lib/libsqlite3.so"
 NEWER_PYTHON: Final = {"it needs Python 3.15": "the part `python-3.15` runs it"}
-SAME_IN_BOTH_BUILDS: Final = ("bench", "cli", "config", "security", "topology")
+SAME_IN_BOTH_BUILDS: Final = ("bench", "cli", "node/config", "node/security", "topology")
 """The folders of tests/unit whose subjects have no compiled module."""
+DEPENDENT: Final = (
+    "tests/unit/storage/test_storage.py tests/unit/storage/test_table.py tests/unit/node/peers/test_handshake.py "
+    "tests/unit/cli/test_cli.py tests/integration/network/test_link_layer.py "
+    "tests/integration/network/test_socket_loop.py tests/integration/network/test_trio_as_guest.py "
+    "tests/integration/client/test_client.py tests/integration/store/test_gateway.py"
+)
+"""The tests of the modules that use the dependencies most."""
+PROGRAMS: Final = (
+    "tests/unit/objects tests/unit/machines tests/unit/sqlite tests/integration/objects tests/integration/machines "
+    "--ignore tests/unit/sqlite/test_sqlite_routes.py"
+)
+"""The tests that run the classes and machines of programs. Random SQL takes long, and depends little on the Python."""
+SCOPES: Final = (
+    "commit recovery same-lane restart same-lane-restart rumour stall three checkpoint voted-immediate voted-voted "
+    "unanimous-immediate unanimous-immediate-member unanimous-voted unanimous-unanimous unanimous-unanimous-members"
+)
+"""The scopes of the model that fit into a night. tests/README.md has the command for the deep ones."""
+COVERED: Final = "coverage run --append --source=epaxos/engine,epaxos/protocols,epaxos/node -m"
+
+
+def side_by_side(first: str, second: str) -> str:
+    """Return the command that runs two commands at once, and fails if either fails."""
+    return f"{first} & {second}; second=$?; wait $! && exit $second"
 
 
 def random_sql(arguments: str) -> str:
     """Return the command that runs random SQL on this Python's SQLite and on the newest SQLite, side by side."""
-    run = f"python -m tests.unit.sqlite.test_sqlite_routes {arguments}"
-    return f".ci/install sqlite || exit; {run} & LD_PRELOAD={NEWEST_SQLITE} {run}; newest=$?; wait $! && exit $newest"
+    run = f"{SEARCH} sql {arguments}"
+    return f".ci/install sqlite || exit; {side_by_side(run, f'LD_PRELOAD={NEWEST_SQLITE} {run}')}"
 
 
 def each_load(seeds: str) -> str:
@@ -67,9 +91,19 @@ def each_load(seeds: str) -> str:
 
 def operations(**seeds: str) -> str:
     """Return the command that runs the random test of operations, with these seeds for each of its loads."""
-    return " && ".join(
-        f"python -m tests.search operations --load {load} --seeds {each}" for load, each in seeds.items()
-    )
+    return " && ".join(f"{SEARCH} operations --load {load} --seeds {each}" for load, each in seeds.items())
+
+
+def fuzz_gateway(seconds: int) -> str:
+    """Return the command that sends nonsense to the Redis front end, drawn anew each time."""
+    return f"EPAXOS_FUZZ_SECONDS={seconds} python -m pytest -q tests/integration/store/test_fuzz_gateway.py -k whatever"
+
+
+def fuzz_machine(seconds: int, seed: str) -> str:
+    """Return the command that fuzzes the store's commands and its scripts under atheris, side by side."""
+    flags = f"-max_total_time={seconds} -seed={seed} -verbosity=0 -print_final_stats=1"
+    runs = (f"{SEARCH} fuzz-{name} {flags} -artifact_prefix=build/fuzz/{name}-" for name in ("commands", "lua"))
+    return f".ci/install atheris || exit; {side_by_side(*runs)}"
 
 
 def fresh(count: int) -> str:
@@ -79,7 +113,10 @@ def fresh(count: int) -> str:
 
 CHANGE: Final = Level(
     parts={
-        "python-3.15": ".ci/install python; make test-programs",  # the longest part starts first
+        # The longest part starts first.
+        "python-3.15": ".ci/install uncompiled && export EPAXOS_PURE=1 PATH=$PWD/.venv/uncompiled/bin:$PATH && "
+        f"python -m pytest -q --part quick {PROGRAMS} && "
+        "python -m pytest -q tests/unit/kv/test_lazy_imports.py tests/e2e/test_lazy_imports.py",
         "lint": "make lint",
         "work": "python -m tests.benchmarks.work.count",
         "seeds": "epaxos sim --seeds 51..70",  # `make test` runs the first 50
@@ -94,35 +131,40 @@ CHANGE: Final = Level(
 
 RELEASE: Final = Level(
     parts={
-        "systems": "make -j2 lint-systems",
+        "systems": side_by_side(
+            *(f"mypy --platform {name} --cache-dir .mypy_cache/{name} -p epaxos" for name in ("darwin", "win32"))
+        ),
         "site": "make site",
-        "proof": "make proof",
+        "proof": "python -m tests.proof",
         "compat": f"{PYTEST} --part quick --part thorough tests/compat",  # `slow` and `e2e` have the rest
         # The first also judges seeds 1 to 400, and 40 of each load.
-        "reach": "python -m tests.search.sim.reach && python -m tests.search.bounds",
+        "reach": f"{SEARCH} reach && {SEARCH} bounds",
         "loads": each_load("41..80"),
         "operations": operations(
             keys="3..20", embedded="9..200", first_starts="5..60", bootstraps="4..40", store="8..150"
         ),
-        "space": "python -m tests.search.space 1..200",
-        "memory": "python -m tests.search.memory 1..300",
+        "space": f"{SEARCH} space 1..200",
+        "memory": f"{SEARCH} memory 1..300",
         "slow": f"{PYTEST} --part slow",
         "mutants": f"{PYTEST} --part mutants",
         "pure": f"EPAXOS_PURE=1 {PYTEST} --part quick tests/unit tests/compat "
         + " ".join(f"--ignore tests/unit/{name}" for name in SAME_IN_BOTH_BUILDS),
-        "newest": ".ci/install python; make test-newest",
-        "sqlite": ".ci/install sqlite; make test-sqlite",
+        "newest": ".ci/install newest && export PATH=$PWD/.venv/newest/bin:$PATH && "
+        f"python -P tests/support/compiled.py && {PYTEST} --part quick && {PYTEST} tests/e2e/test_examples.py",
+        "sqlite": f".ci/install sqlite && export LD_PRELOAD=$PWD/{NEWEST_SQLITE} EPAXOS_SQL_SEEDS=60 && "
+        "readlink -f $LD_PRELOAD | grep \"$(python -c 'import sqlite3; print(sqlite3.sqlite_version)')$\" && "
+        f"{PYTEST} tests/unit/sqlite tests/integration/objects/test_sql.py tests/integration/objects/test_slow_sql.py",
         "random-sql": random_sql("120"),
-        "lowest": "make test-lowest",
+        # A version that is too low may hang in these tests, as lmdb 2 does.
+        "lowest": f".ci/install lowest && timeout 600 .venv/lowest/bin/python -m pytest -q {DEPENDENT}",
         # Some of these tests measure delays on emulated links, so only three files of them share the machine.
         "e2e": ".ci/install programs; python -m pytest -q -n 3 --dist loadfile --part e2e",
-        "nemesis": "python -m tests.search.nemesis 2..3",  # a plain log, and a machine in an upgrade
+        "nemesis": f"{SEARCH} nemesis 2..3",  # a plain log, and a machine in an upgrade
         "last-release": "python -m tests.compat.last_release -n 3 --dist loadfile",
-        "alone": ".ci/install programs; .ci/install python; make .venv/packages/redis-8/.installed; "
-        "python -m pytest -q --part alone",
-        "powercut": ".ci/install programs; make powercut ARGS='--cuts 3 --replicas 3'",
-        "fuzz-gateway": "make fuzz SECONDS=20",
-        "fuzz-machine": "make -k -j2 fuzz-machine SECONDS=20 ARGS=-seed=1",
+        "alone": ".ci/install programs; .ci/install packages redis-8; python -m pytest -q --part alone",
+        "powercut": ".ci/install programs; python -m tests.benchmarks powercut --cuts 3 --replicas 3",
+        "fuzz-gateway": fuzz_gateway(20),
+        "fuzz-machine": fuzz_machine(20, "1"),
     },
     skips={
         **NEWER_PYTHON,
@@ -140,22 +182,26 @@ NIGHT: Final = Level(
         "operations": operations(
             keys=fresh(100), embedded=fresh(1_000), first_starts=fresh(500), bootstraps=fresh(300), store=fresh(1_000)
         ),
-        "space": f"python -m tests.search.space {fresh(200)}",
-        "memory": f"python -m tests.search.memory {fresh(300)}",
-        "nemesis": f"python -m tests.search.nemesis {fresh(6)} --jobs 3",
+        "space": f"{SEARCH} space {fresh(200)}",
+        "memory": f"{SEARCH} memory {fresh(300)}",
+        "nemesis": f"{SEARCH} nemesis {fresh(6)} --jobs 3",
         "long": f".ci/install base; {PYTEST} --part long",
         "properties": f".ci/install base; {PYTEST} -m hypothesis --hypothesis-seed $SEED",
         "orders": f".ci/install base; EPAXOS_ORDER=$SEED {PYTEST} --part quick --part thorough --part slow",
-        "mutants": "python -m tests.mutants.search --from $SEED",
+        "mutants": f"{SEARCH} killing-seeds --from $SEED",
         "random-sql": random_sql("1200 $SEED"),
-        "fuzz-gateway": "make fuzz",
-        "fuzz-machine": "make -k -j2 fuzz-machine ARGS=-seed=$SEED",
-        "powercut": '.ci/install programs; make powercut ARGS="--seed $SEED"',
-        "packages": ".ci/install programs; .ci/install python; make test-packages",
+        "fuzz-gateway": fuzz_gateway(300),
+        "fuzz-machine": fuzz_machine(900, "$SEED"),
+        "powercut": ".ci/install programs; python -m tests.benchmarks powercut --seed $SEED",
+        "packages": ".ci/install programs; .ci/install packages; python -m tests.e2e.packages",
         "platforms": ".ci/install windows; .ci/install arm64; python -m pytest -q --part platforms tests/e2e/platforms",
-        "unrun": ".ci/install base; python -m tests.search.unrun",
-        "operands": "python -m tests.search.operands",
-        "model": 'make model ARGS="--seed $SEED"',
+        "unrun": f".ci/install base; {SEARCH} unrun",
+        "uncovered": f"coverage erase && {COVERED} epaxos sim --seeds 1..400 --jobs 1 && "
+        f"{COVERED} tests.search operations --seeds 1..101 --jobs 1 && coverage report",
+        "operands": f"{SEARCH} operands",
+        "model": f"{SEARCH} model {' '.join(f'--scope {name}' for name in SCOPES.split())} && "
+        f"{SEARCH} model --walks 1000000 --replicas 5 --jobs 2 --seed $SEED && "
+        f"{SEARCH} model --walks 100000 --replicas 7 --jobs 2 --seed $SEED",
     },
     skips=NEWER_PYTHON,
     is_random=True,

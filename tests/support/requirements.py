@@ -4,7 +4,7 @@
     python -P tests/support/requirements.py tests     # each package that the tests import
     python -P tests/support/requirements.py lowest    # the lowest allowed version of each of those
 
-`make test-lowest` installs the latter: a lower bound that no test ever runs with is a guess.
+`.ci/install lowest` installs the latter: a lower bound that no test ever runs with is a guess.
 """
 
 import sys

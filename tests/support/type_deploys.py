@@ -1,11 +1,9 @@
 """A seeded random test: each deploy changes one thing in a type, which calls use meanwhile.
 
-python -m tests.support.type_deploys 0 300    # from the first seed to below the second
+python -m tests.search types 1..300
 """
 
-import gc
 import random
-import sys
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import patch
@@ -162,17 +160,3 @@ def run(seed):
     """Run one seed, and return what happened."""
     draw_order_from(seed)
     return trio.run(_live, seed, clock=trio.testing.MockClock(autojump_threshold=0))
-
-
-if __name__ == "__main__":
-    total, failed = Counter(), []
-    for each in range(*map(int, sys.argv[1:3])):
-        gc.collect()
-        gc.freeze()  # each restart collects garbage
-        try:
-            total += run(each)
-        except Exception as error:  # noqa: BLE001
-            failed.append(each)
-            print(f"seed {each}: {error!r:.400}", flush=True)
-    print(f"failed seeds: {failed}; the others had {dict(total)}")
-    sys.exit(bool(failed))

@@ -1,6 +1,6 @@
 """Run the programs of popular packages in `programs/`, as their users write them, against three replicas.
 
-`make test-packages` does so. The packages have environments of their own. Each program gets the addresses of two
+`.ci/install packages` gives the packages environments of their own. Each program gets the addresses of two
 replicas, and fails if something is wrong. They share one cluster, since each has keys of its own. The programs
 `failover_*` get the addresses of three Sentinels instead, the first of which is cut off from its peers.
 """

@@ -20,7 +20,7 @@ _OF_RUBY: Final = {"redis-rb": ("4.8.0", RUBY)}
 _HEAD: Final = """\
 # Packages that work
 
-<!-- Written by `make test-packages ARGS=--write` from a run; a test holds it to the programs. Edit these instead. -->
+<!-- Written by `python -m tests.e2e.packages --write` from the programs. Edit those instead. -->
 
 Each package runs unchanged, with the address of a replica in place of that of a Redis server. Each program uses two
 or three replicas at different sites. All of them run in the night check, BullMQ against replicas of 512 MiB.

@@ -13,7 +13,7 @@ from typing import IO, Final
 import trio
 
 ENVIRONMENTS: Final = Path(sys.prefix) / "packages"
-"""Where `make test-packages` installs the packages."""
+"""Where `.ci/install packages` installs the packages."""
 NODE_MODULES: Final = ENVIRONMENTS / "node" / "node_modules"
 
 
@@ -47,7 +47,9 @@ async def _running(
     needed: Path, command: Sequence[str], folder: Path, output: IO[bytes], variables: Mapping[str, str]
 ) -> AsyncIterator[trio.Process]:
     if not await trio.Path(needed).exists():
-        raise FileNotFoundError(f"{needed} does not exist: `make test-packages` or `.ci/install programs` installs it")
+        raise FileNotFoundError(
+            f"{needed} does not exist: `.ci/install packages` or `.ci/install programs` installs it"
+        )
     process = await trio.lowlevel.open_process(
         command,
         cwd=folder,

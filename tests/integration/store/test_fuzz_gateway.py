@@ -1,7 +1,7 @@
 """A fuzzer of the Redis front end: whatever bytes come in whatever pieces, every reply is well-formed, the connection
 goes on or is closed after an error, the state machine never raises, and the next client is served.
 
-In the test run it is short and the same each time. `make fuzz` runs it for as long as one likes, differently each time.
+In the test run it is short and the same each time. `EPAXOS_FUZZ_SECONDS` runs it that long, differently each time.
 """
 
 import os

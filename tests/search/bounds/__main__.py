@@ -1,4 +1,4 @@
-"""List each bound in bytes or in count that no seed crosses: `python -m tests.search.bounds [TEST…]`.
+"""List each bound in bytes or in count that no seed crosses: `python -m tests.search bounds [TEST…]`.
 
 Most faults lie just beyond a bound. So the program fails on such a bound, unless `crossings.toml` names a test that
 crosses it. It runs those tests too, and believes only what it sees. `watch.py` says what a bound is.
@@ -15,6 +15,7 @@ from typing import Final
 
 import pytest
 
+from tests.search import explain_if_asked
 from tests.search.bounds.generators import crossed_by_seeds
 from tests.search.bounds.watch import Watch, watch_all
 from tests.support.levels import ROOT
@@ -82,4 +83,5 @@ def main(*tests: str) -> int:
 
 
 if __name__ == "__main__":
+    explain_if_asked(__doc__)
     sys.exit(main(*sys.argv[1:]))

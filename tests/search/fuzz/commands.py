@@ -1,4 +1,4 @@
-"""Fuzzes the replicated commands with atheris: `python -m tests.search.fuzz.commands [libFuzzer flags]`.
+"""Fuzzes the replicated commands with atheris: `python -m tests.search fuzz-commands [libFuzzer flags]`.
 
 An input is text in the form of the Redis corpus, with the abbreviations of `words_of`. The budget is scaled down, so
 that small states reach it. Scripts have a target of their own.

@@ -1,4 +1,4 @@
-"""The fuzz target for scripts: `python -m tests.search.fuzz.lua [libFuzzer flags]`.
+"""The fuzz target for scripts: `python -m tests.search fuzz-lua [libFuzzer flags]`.
 
 An input is the source of a script, the argument of a library function that parses, or the choices of a generated
 program. No exception may leave the machine, the interpreter may have no fault, two machines must agree, and time and

@@ -1,7 +1,7 @@
 """Seeded loads of the store near its memory limit.
 
-    python -m tests.search.memory 1..300
-    python -m tests.search.memory 7 --real
+    python -m tests.search memory 1..300
+    python -m tests.search memory 7 --real
 
 A seed draws a protocol, one to five voters of unequal size, how full they are, and one event: large commands, scripts,
 transactions, writes during a snapshot, or many names of keys. It checks:
@@ -52,7 +52,9 @@ def play(seed, *, is_real):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m tests.search memory", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("seeds", type=seeds, nargs="+", help="a seed, or FIRST..LAST")
     parser.add_argument("--real", action="store_true", help="run processes under `ulimit -d`, in real time")
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""A seed of each event of `python -m tests.search.memory`, and five processes under a real limit."""
+"""A seed of each event of `python -m tests.search memory`, and five processes under a real limit."""
 
 import pytest
 import trio

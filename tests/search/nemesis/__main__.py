@@ -1,7 +1,7 @@
 """A seeded black-box test of the embedded log on real processes, through the public names and the command line.
 
-    python -m tests.search.nemesis 1..12 --jobs 4
-    python -m tests.search.nemesis 2 --steps burst --release
+    python -m tests.search nemesis 1..12 --jobs 4
+    python -m tests.search nemesis 2 --steps burst --release
 
 The sites run under trio, asyncio and threads, on relays with the delays of a WAN. Each step is a recipe of the operator
 with faults at the same time, under load. Then `epaxos health` must pass, and every site must agree with the ledger.
@@ -28,7 +28,9 @@ def seeds(text):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m tests.search nemesis", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("seeds", type=seeds, help="a seed, or FIRST..LAST")
     parser.add_argument("--jobs", type=int, default=2, help="the seeds that run side by side")
     parser.add_argument("--steps", nargs="+", default=(), choices=[*RECIPES, *DISASTERS, "burst", "checkpoint"])

@@ -1,4 +1,4 @@
-"""Count the seeds that reach each state which an invariant judges: `python -m tests.search.sim.reach [SEEDS [JOBS]]`.
+"""Count the seeds that reach each state which an invariant judges: `python -m tests.search reach [SEEDS [JOBS]]`.
 
 An invariant raises under an `if`. A seed reaches that state if it evaluates the last condition of that `if`: all that
 stands before it only selects the state. The program fails if a state is so rare that a catch would hang on a few seeds.
@@ -19,6 +19,7 @@ from typing import Final
 from epaxos.testing.invariants import ALL
 from epaxos.testing.sim.seeds import run_seeds, spare_collector
 from epaxos.testing.sim.workers import as_ready
+from tests.search import explain_if_asked
 from tests.support.levels import LOADS
 
 SHARE_MIN: Final = 0.02
@@ -93,4 +94,5 @@ def main(seeds: int = 400, jobs: int = os.cpu_count() or 1) -> int:
 
 
 if __name__ == "__main__":
+    explain_if_asked(__doc__)
     sys.exit(main(*map(int, sys.argv[1:])))

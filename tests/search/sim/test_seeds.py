@@ -47,7 +47,7 @@ def test_sizes_that_the_mix_lacks(protocol: str, n: int) -> None:
 
 
 def is_rare(cell: str) -> bool:
-    """May eighty seeds miss it? `make sim` reports what thousands missed."""
+    """May eighty seeds miss it? `epaxos sim` reports what thousands missed."""
     return cell.split()[1] in ("Validate", "ValidateOK", "ValidatePart", "Waiting") or cell == "unknown AcceptOK"
 
 

@@ -1,7 +1,7 @@
 """Seeded lives of clusters whose disks fill with their own data, on the real store and small file systems.
 
-    python -m tests.search.space 1..200
-    python -m tests.search.space 4 --on ext4
+    python -m tests.search space 1..200
+    python -m tests.search space 4 --on ext4
 
 The replicas run in virtual time, and the limits are scaled down. A seed draws a protocol, a machine, a disk, the sizes
 of the writes, and one event, such as a change of members or a stalled backup. It checks:
@@ -56,7 +56,9 @@ def play(seed, kind):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m tests.search space", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("seeds", type=seeds, nargs="+", help="a seed, or FIRST..LAST")
     parser.add_argument(
         "--on",

@@ -1,11 +1,11 @@
-"""The page about packages shows the programs that `make test-packages` runs."""
+"""The page about packages shows the programs that `python -m tests.e2e.packages` runs."""
 
 from tests.e2e.packages.page import PAGE, WORKS, page, programs, results
 
 
 def test_the_page_is_that_of_the_programs() -> None:
     text = PAGE.read_text(encoding="utf-8")
-    assert text == page(results(text)), "run `make test-packages ARGS=--write`"
+    assert text == page(results(text)), "run `python -m tests.e2e.packages --write`"
 
 
 def test_each_program_is_about_a_package_of_its_own_and_has_a_result() -> None:

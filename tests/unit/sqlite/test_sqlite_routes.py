@@ -1,6 +1,6 @@
 """Random SQL at machines that get their rows by four routes, and at one whose disk fails. Plain SQLite is the truth.
 
-    python -m tests.unit.sqlite.test_sqlite_routes SECONDS [FIRST_SEED]
+    python -m tests.search sql SECONDS [FIRST_SEED]
 
 runs seeds for that much CPU time, and prints each that fails.
 """
@@ -33,6 +33,7 @@ from epaxos.sqlite import snapshots, statements, wal
 from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, KEY, QUERY, Rows, call_of
 from epaxos.sqlite.file import FOR_A_LOAD
 from epaxos.sqlite.rules import DEFINING, with_stable_default
+from tests.search import explain_if_asked
 from tests.support.sql import command, read, results
 from tests.support.sql_grammar import calls, first_statements, grow
 
@@ -359,4 +360,5 @@ def main(seconds, first=1_000):
 
 
 if __name__ == "__main__":
+    explain_if_asked(__doc__)
     sys.exit(main(*map(int, sys.argv[1:])))
