@@ -45,7 +45,7 @@ def check_key(key: object) -> None:
 
 
 class Life(Interface):
-    """The part of `shell.node.Node` that the front ends of a replica use."""
+    """The part of `Node` that the front ends of a replica use."""
 
     async def serve(self, server: Callable[[LiveConfig, Driver], Awaitable[None]]) -> None:
         """See `Node.serve`."""

@@ -1,6 +1,6 @@
 """The wall clock and the monotonic clock of a running replica, in microseconds.
 
-The shell and the links read the time here, so that tests can run them in virtual time. The engine reads no clock: the
+The node and `net/` read the time here, so that tests can run them in virtual time. The engine reads no clock: the
 driver passes both times to each turn.
 """
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from epaxos.command import TRIES_SINCE
 from epaxos.kv.machine import PyKv
-from tests.integration.operation import test_memory_limit as shell
+from tests.integration.operation import test_memory_limit as limit_tests
 from tests.mutants.by_seeds import Mutant
 from tests.unit.engine import test_memory as engine, test_pressure as disk
 from tests.unit.kv import test_allowance as kv, test_whole_transactions as transactions
@@ -43,7 +43,7 @@ _ROWS: Final = {
     ),
     "limits-are-read-once": (
         ("node.health.memory_limit", "if now_s >= self._limits_s:", "if not self._limits_s:"),
-        shell.test_a_lowered_limit_of_the_container_is_noticed_far_below_the_old_one,
+        limit_tests.test_a_lowered_limit_of_the_container_is_noticed_far_below_the_old_one,
     ),
     # -- large commands
     "elements-are-free": (
@@ -249,7 +249,7 @@ _ROWS: Final = {
     ),
     "writes-end-each-snapshot": (
         ("node.health.memory_limit", "engine is not None and engine.awaits_snapshot", "False"),
-        shell.test_a_replica_that_awaits_a_snapshot_counts_as_full,
+        limit_tests.test_a_replica_that_awaits_a_snapshot_counts_as_full,
     ),
     # -- the protocol's keys
     "keys-ask-for-no-checkpoint": (

@@ -64,7 +64,7 @@ class Opener(Interface):
 
 
 class Submitter(Opener, Interface):
-    """The part of `shell.calls.dispatcher.Dispatcher` that a session uses to submit its commands."""
+    """The part of `Dispatcher` that a session uses to submit its commands."""
 
     @property
     def is_plain_log(self) -> bool:

@@ -13,7 +13,7 @@ RELOADED_LIMITS: Final = (
     *("connections", "client_reply_bytes", "client_output_bytes", "client_output_total_bytes", "memory_bytes"),
     "script_steps",
 )
-"""The limits that only the shell of one replica enforces. The engine and the links keep those of their start."""
+"""The limits that only the node of one replica enforces. The engine and the links keep those of their start."""
 
 
 class LiveConfig:

@@ -10,7 +10,7 @@ To add a metric:
 3. Add a row to its group's table here, and to docs/reference/status.md. A test fails until you do.
 4. `epaxos status` and `epaxos health` must read it with a default, since a replica of the previous release lacks it.
 
-An event is a call of `Log.event` in the shell, or a `Note` with `is_urgent` in the engine, with a stable name. It is a
+An event is a call of `Log.event` in the node, or a `Note` with `is_urgent` in the engine, with a stable name. It is a
 warning unless `node/observe/levels.py` lists it. It needs a row on the same page.
 """
 

@@ -1,7 +1,7 @@
 """The processors of a simulated run. Without a `Cost`, computing takes no time.
 
 With one, a turn occupies a processor, and a replica waits until one is free. Inputs gather meanwhile, as they do in the
-shell. So more batches make decisions slower, which is the loop that the gap closes.
+node. So more batches make decisions slower, which is the loop that the gap closes.
 """
 
 from typing import NamedTuple

@@ -1,6 +1,6 @@
 """One simulated replica: a whole engine with its disk, its clocks and its inbox, through many incarnations.
 
-It does for the engine what the shell does in production. It collects inputs, calls `turn` when there are some or the
+It does for the engine what the node does in production. It collects inputs, calls `turn` when there are some or the
 engine asked for it, and passes writes to the disk and messages to the network.
 """
 
@@ -402,7 +402,7 @@ class Node:
         if self._event_trace is not None:
             self._event_trace.arrived(self.me, item)
         self._inbox.append(item)
-        if self._awaited_commands > 0 and type(item) is Submit:  # as in the coalescer of the shell
+        if self._awaited_commands > 0 and type(item) is Submit:  # as in the coalescer of the node
             self._awaited_commands -= item.count
             if self._awaited_commands > 0:
                 return
@@ -579,7 +579,7 @@ class Node:
         return turn
 
     def _met(self, error: SpoiledRecord) -> None:
-        """Report a damaged record that a read has met, as the shell does."""
+        """Report a damaged record that a read has met, as the node does."""
         if self._reads_for_peers:
             self.withheld.add(error.key)
         if self.up and error.key not in self.engine.repair.pending:

@@ -1,4 +1,4 @@
-"""The shell in virtual time: everything that `open_replica` uses, in memory, under trio's `MockClock`.
+"""The node in virtual time: everything that `open_replica` uses, in memory, under trio's `MockClock`.
 
 `network` replaces TCP, `disk` replaces a data directory, and `cluster` runs replicas on both. None of them uses a
 thread or a file, so a clock that jumps when no task can run gives exact times:

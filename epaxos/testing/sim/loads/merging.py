@@ -1,4 +1,4 @@
-"""Merges the commands of session clients into submissions of several, as pipelines and the shell's coalescer do.
+"""Merges the commands of session clients into submissions of several, as pipelines and the node's coalescer do.
 
 The engine divides a submission that has both new commands and retries. It would never have to if each came alone.
 """
