@@ -1,4 +1,4 @@
-"""The parts of one incarnation of a replica, built and connected: the engine, links, membership, health and metrics.
+"""Builds and connects the parts of one incarnation: the engine, links, membership, health and metrics.
 
 `Driver` (`driver.py`) inherits the parts, and runs the engine's turns on them, as `Engine` does with `Wiring`. Other
 code reaches a part through the driver.
@@ -79,7 +79,7 @@ from epaxos.storage.records import END_OF_KEYS
 
 
 class Parts(abc.ABC):
-    """The parts of one `Driver`, and the facts that the handle reads from them."""
+    """Builds the parts of a `Driver`, and reports their state to `Replica`."""
 
     __slots__ = (
         "__weakref__",
@@ -160,15 +160,15 @@ class Parts(abc.ABC):
         self.config = config
         self.machine = machine
         self.connection_ids = connection_ids
-        """The numbers for the connections of all ports and callers. Commands with one number wait for each other."""
+        """Yields connection ids for all ports and callers. Conflicting commands with one id keep their order."""
         self.scratch = mounted.scratch
         can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing_ops())
         self.memory = MemoryLimit(config.limits.memory_bytes, log, has_default=can_delete)
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None
-        """The adapter through which the engine runs a program's own machine."""
+        """The adapter through which the engine runs a `StateMachine`. None for a `BatchMachine`."""
         self.holds_writes = False
-        """True while a write of a program's own machine would come after the last snapshot. See `stop.py`."""
+        """True while writes of a user's machine must wait, since they would miss the last snapshot. See `stop.py`."""
         self.incarnation = mounted.disk_history.incarnation
         self.store = mounted.store
         self._pollable = mounted.store if isinstance(mounted.store, Pollable) else None
@@ -217,17 +217,17 @@ class Parts(abc.ABC):
         self.clock = trio.lowlevel.current_clock()
         self.started_s = trio.current_time()
         self.load_ms = 0
-        """How long this run took to open the disk and load the state. It had no links to peers during that time."""
+        """How long this incarnation took to open the disk and load the state. It had no links to peers meanwhile."""
         self.next_report = trio.lowlevel.ParkingLot()
         """The tasks that wait until a peer next reports its status. Shutdown wakes them too."""
         self.next_change = trio.lowlevel.ParkingLot()
         """The tasks that wait for a peer's next report or the engine's next turn. Shutdown wakes them too."""
         self.next_stop = trio.lowlevel.ParkingLot()
-        """The tasks that wait until a peer reports that it stops, or the voters or the gateways change."""
+        """The tasks that wait until a peer announces its stop, or the set of voters or of Redis servers changes."""
         self.front_ends = FrontEnds(self._wake_watchers)
 
     def _open_inbox(self) -> None:
-        """Build the loop and the inbox, and set the state that one turn leaves for the next."""
+        """Build the loop and the inbox, and initialize the state that the driver keeps between turns."""
         limits = self.config.limits
         self.loop = open_loop()
         self._inbox = Inbox(max_messages=limits.inbox_messages, max_bytes=limits.link_queue_bytes, ring=self.loop.wake)
@@ -241,7 +241,7 @@ class Parts(abc.ABC):
         self._backlog_percent = 0
         """The disk's write backlog that the engine was last given, in percent of the store's maximum."""
         self._affordable_percent = 100
-        """The backlog from which no peer is read, because memory is short. See `Driver._bound_transit`."""
+        """The backlog, in percent, at which memory is short and reading from peers pauses. See `_bound_transit`."""
         self._announced_memory = False, 0
         self._free_space: FreeSpace | None = None
         """The free disk space that the engine was last given, or None before the first turn."""
@@ -250,8 +250,7 @@ class Parts(abc.ABC):
         self._wake_us = 0
         """The monotonic time at which the engine asked to run its next turn, or NEVER."""
         self._paced_until_us = 0
-        """When the pause that the engine makes between two batches under load ends. Client sockets need not be read
-        before that time."""
+        """The end of the engine's pause between two batches under load. Until then, client sockets need not be read."""
         self._durable = 0
         """The sequence number (`WriteBatch.write_seq`) of the last write batch that the engine was told is durable."""
         self._delivered = 0
@@ -361,7 +360,7 @@ class Parts(abc.ABC):
 
     @property
     def missing_machine(self) -> str:
-        """The warning of a replica that was started without the machine of its cluster, or an empty text."""
+        """A warning if this replica was started without its cluster's state machine, else an empty text."""
         return "" if self.hosted is None else self.hosted.why_missing()
 
     @property
@@ -373,14 +372,14 @@ class Parts(abc.ABC):
     def announce(self, **fields: Any) -> None:
         """Change fields of this replica's report, and send it to the voters ahead of all later messages.
 
-        The next ping would be too late. Say that VA stops, and then answers the barrier of IR, which stops too. IR must
-        know of VA's stop by then, or it would count on VA to go on.
+        Sending it with the next ping would be too late. Say that VA stops, and then answers a barrier of IR, which
+        stops too. IR must know of VA's stop by then, or it would count on VA to go on.
         """
         roster = self.membership.roster
         before = roster.me.report
         roster.me.report = before._replace(**fields)
         for peer in roster.others() if roster.me.report != before else ():
-            if peer.up and peer.sent_report is not None:  # otherwise it may run a release that knows no reports
+            if peer.up and peer.sent_report is not None:  # else the peer's release may not know reports
                 peer.send_control(self.membership.report())
 
     @abc.abstractmethod
@@ -434,7 +433,7 @@ def _hello(config: Config, mounted: Mounted) -> Hello:
 
 def _rollback_check(hello: Hello, roster: Roster, mounted: Mounted, machine: object) -> RollbackCheck:
     """Build the check that detects a disk which has lost synced data, from the records of the mounted volume."""
-    marks = INCARNATIONS, IS_PLAIN_LOG, RETAINS_ALL, RELEASES  # a start writes these before it has met a peer
+    marks = INCARNATIONS, IS_PLAIN_LOG, RETAINS_ALL, RELEASES  # a start writes these keys before it meets a peer
     return RollbackCheck(
         hello=hello,
         names=mounted.owner.members if hello.is_initial_member else (),
@@ -486,5 +485,5 @@ def _engine(
         source=None if joining.source is None else NOBODY,
         logs_replies=isinstance(machine, DescribedMachine),
         has_clocks=True,
-        session_base=int(mounted.disk_history.disk[:12], 16),  # 48 bits stay below the base of any later restore
+        session_base=int(mounted.disk_history.disk[:12], 16),  # 48 bits: below the session base of any later restore
     )

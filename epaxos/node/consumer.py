@@ -35,9 +35,9 @@ POSITION_ATTEMPTS: Final = 5
 """The most attempts to read the log to its end. An attempt fails if the fetch of a snapshot, or a repair, removes
 entries from the log meanwhile."""
 LIST_BYTES_MAX: Final = 32 << 20
-"""The largest snapshot that is read into memory. A larger one may exceed the memory, so it waits in a file."""
+"""The largest snapshot that is read into memory. A larger snapshot is copied to a temporary file."""
 YIELD_S: Final = 0.001
-"""The longest time for which buffered entries are given without a turn of the event loop."""
+"""The longest time for which a reader returns buffered entries without yielding to the event loop."""
 
 _NO_END: Final = (
     "this replica has not found the end of the log in time. It lags, its disk hangs, or it reaches no quorum, which a "
@@ -68,7 +68,7 @@ class Snapshot(_SnapshotFields):
 
     @classmethod
     def _make(cls, iterable: Iterable[Any]) -> Self:  # type: ignore[override]
-        """Older pickles call this, with the position on the list of fields."""
+        """Rebuild a snapshot from an older pickle, which stores the position as an attribute of the list of fields."""
         snapshot = cls(*iterable)
         vars(snapshot).update(getattr(iterable, "attributes", {}))
         return snapshot
@@ -82,13 +82,13 @@ def _placed(snapshot: Snapshot, driver: Driver) -> Snapshot:
 
 
 def origin_of(driver: Driver, key: bytes | None) -> Origin:
-    """Return what the positions of this replica belong to, for a key or for all keys."""
+    """Return the `Origin` of this replica's positions: its cluster, and the key or, without a key, its disk."""
     cluster_id = driver.rollback_check.me.home
     return Origin(tag(cluster_id.encode()), tag(driver.disk_id.encode() if key is None else key))
 
 
 def _doubts_all(driver: Driver) -> bool:
-    """True while the log has no position yet from which a reader could go on (`History.doubted_before`)."""
+    """True after a reset, until a checkpoint gives readers a position to go on from (`History.doubted_before`)."""
     return driver.engine.snapshots.checkpoint < driver.engine.applied.history.doubted_before
 
 
@@ -109,7 +109,7 @@ async def _driver_in_time(dispatcher: Dispatcher) -> Driver:
 
 
 async def take_checkpoint(dispatcher: Dispatcher) -> Snapshot:
-    """Return a new checkpoint without a state, for the consumers of a replica that lacks its machine."""
+    """Take a checkpoint, and return it as an empty snapshot. This is for a replica that lacks its machine."""
     number = await dispatcher.checkpoint(awaits_snapshot=False)
     return _placed(Snapshot(number, []), await _driver_of(dispatcher.running))
 
@@ -131,9 +131,9 @@ class _RepairWait:
     def goes_on(self, driver: Driver, error: SpoiledRecord) -> bool:
         """True if the reader should wait, and then read again.
 
-        The reader waits for the timeout of a command. With a state machine, that time does not run while a snapshot is
-        written, and a reader that follows the log waits for as long as the repair lasts. Neither holds if snapshots
-        fail, since that repair may never end. An archive's repair only finds a checkpoint after the record.
+        The reader waits up to `limits.request_timeout_ms`. If a new snapshot will repair the record, that time does not
+        run while the snapshot is written, and a reader with `follow` waits as long as the repair lasts. No snapshot is
+        expected if snapshots fail, or in an archive, whose repair only finds a checkpoint after the record.
         """
         engine = driver.engine
         now_s = trio.current_time()
@@ -149,7 +149,7 @@ class _RepairWait:
 
 
 async def read_snapshot(dispatcher: Dispatcher) -> Snapshot:
-    """Return the newest snapshot on the disk. If that is damaged, wait for the one with which a repair replaces it."""
+    """Return the newest snapshot on the disk. If it is damaged, wait until a repair has replaced it."""
     repair = _RepairWait(dispatcher.timeout_s, follows=False)
     while True:
         try:
@@ -161,7 +161,7 @@ async def read_snapshot(dispatcher: Dispatcher) -> Snapshot:
 
 
 async def _read_snapshot(running: Running) -> Snapshot:
-    """Read the newest snapshot, while commands go on. Raises SpoiledRecord."""
+    """Read the newest snapshot, yielding to other tasks between chunks. Raises SpoiledRecord."""
     for _ in range(SNAPSHOT_ATTEMPTS):
         driver = await _driver_of(running)
         snapshots = driver.engine.snapshots
@@ -171,7 +171,7 @@ async def _read_snapshot(running: Running) -> Snapshot:
         room = Room(snapshots.untouched_bytes, driver.memory.can_hold)
         chunks = [] if manifest.size_bytes <= LIST_BYTES_MAX else cast(list[bytes], Spool(driver.scratch, room))
         with driver.findings.reading_records():
-            for chunk in islice(snapshots.chunks(), 1, None):  # the first one is the session table
+            for chunk in islice(snapshots.chunks(), 1, None):  # the first chunk is the session table
                 chunks.append(chunk)
                 await trio.lowlevel.checkpoint()
                 if driver.is_closed or snapshots.newest != manifest:
@@ -230,13 +230,13 @@ class LogReader(abc.ABC):
         self._is_over = False
         """True once a reader without `follow` has read up to its end."""
         self._yield_s = 0.0
-        """The time from which the other tasks of trio are due a turn."""
+        """The time at which the reader must next yield to other trio tasks."""
         self._page = Page([], after, after)
         """The current page. Other threads take its entries and read its position, so it is replaced as a whole."""
 
     @property
     def position(self) -> str:
-        """The text from which `log(after=…)` gives the entries that were not given yet.
+        """The position to pass to `log(after=…)`, to get the entries that this reader has not returned yet.
 
         With a key, it advances even while that key gets no entries.
         """
@@ -264,7 +264,7 @@ class LogReader(abc.ABC):
         return self._next()
 
     async def _pause(self) -> None:
-        """Let the other tasks run if that is due, and else only look for a cancellation, at a tenth of the cost."""
+        """Yield to other tasks if that is due. Otherwise only check for cancellation, which costs a tenth as much."""
         if self._page.ready and trio.current_time() < self._yield_s:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
@@ -272,7 +272,7 @@ class LogReader(abc.ABC):
             self._yield_s = trio.current_time() + YIELD_S
 
     def _next(self) -> LogEntry | None:
-        """Take an entry that has been read. Another thread may call this."""
+        """Take the next buffered entry, if there is one. Another thread may call this."""
         try:
             return self._page.ready.popleft()
         except IndexError:
@@ -280,7 +280,7 @@ class LogReader(abc.ABC):
 
     @property
     def _is_spent(self) -> bool:
-        """True once a reader without `follow` has given its last entry."""
+        """True once a reader without `follow` has returned its last entry."""
         return self._is_over and not self._page.ready
 
     @abc.abstractmethod
@@ -356,7 +356,7 @@ class LocalReader(LogReader):
         return not self._is_over
 
     async def _step(self, timeouts: int) -> bool:
-        """Read a page, or wait for the log to grow. Return False if the replica has ended, and the log with it."""
+        """Read a page, or wait for the log to grow. Return False if the replica has ended."""
         if self._timeouts > timeouts:
             raise Rejected("no_quorum", _NO_END)
         running = self._dispatcher.running() if self._follows else _driver_in_time(self._dispatcher)
@@ -393,7 +393,7 @@ class LocalReader(LogReader):
         return True
 
     async def _await_trust(self) -> None:
-        """Wait a while for the checkpoint after a reset. Without `follow`, raises Rejected if it does not come."""
+        """After a reset, wait for the next checkpoint. Without `follow`, raise Rejected if none comes in time."""
         with trio.move_on_after(self._dispatcher.timeout_s) as waiting:
             while (driver := await self._dispatcher.running()) is not None and _doubts_all(driver):
                 del driver
@@ -430,8 +430,8 @@ class LocalReader(LogReader):
             self._is_misplaced = True
             raise reader.refusal(origin)
         elif is_at_end or (found is None and self._end is None):
-            # The position is ahead of this replica, but it may be a valid one from a replica that lags less. To tell,
-            # search for the end of all keys. The end of one key would not do, since it need not include a checkpoint.
+            # The position is ahead of this replica, but it may come from a replica that lags less. To tell, search for
+            # the end of all keys. The end of one key would not do, since it need not include a checkpoint.
             self._end = LogEnd(self._dispatcher, driver, None)
             return True
         return found is not None
@@ -450,7 +450,7 @@ async def last_position(dispatcher: Dispatcher, turns: ReadingTurns, key: bytes 
 
 
 def executed_position(driver: Driver) -> str:
-    """Return the position after all that has executed here. It need not be durable, so no program may get it."""
+    """Return the position after every command executed here. It may not be durable, so never give it to a program."""
     if not driver.rollback_check.me.home:
         return ""  # a new cluster has no id yet, and has executed nothing
     engine = driver.engine
@@ -459,7 +459,7 @@ def executed_position(driver: Driver) -> str:
 
 def _recent_text(driver: Driver, key: bytes | None) -> str:
     if not driver.rollback_check.me.home:
-        return ""  # as in `executed_position`. A text without the id would be refused once the cluster has one
+        return ""  # as in `executed_position`: a position without the cluster's id would be refused later
     engine = driver.engine
     origin = origin_of(driver, key)
     with driver.findings.reading_records():
@@ -478,7 +478,7 @@ class SyncLogReader:
         self._bridge = bridge
         self._is_awaited = is_awaited
         self._yield_s = 0.0
-        """The time of `monotonic` from which the other tasks of asyncio are due a turn."""
+        """The `monotonic` time at which the reader must next yield to other asyncio tasks."""
 
     @property
     def position(self) -> str:
@@ -547,7 +547,7 @@ class SyncLogReader:
         try:
             yield
         except (Rejected, Unknown) as error:
-            if isinstance(error, Unknown) and not self._reader._follows:  # a read has no effect, so never Unknown
+            if isinstance(error, Unknown) and not self._reader._follows:  # a read has no effect: never raise Unknown
                 raise Rejected("closed", "the replica has shut down") from None
             has_ended = isinstance(error, Unknown) or error.reason == "closed"
             if self._bridge.is_forked or not (has_ended and self._reader._follows):

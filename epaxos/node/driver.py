@@ -30,10 +30,10 @@ from epaxos.storage.interface import BatchSeq, WriteBatch
 REPLAY_SLICE_S: Final = 0.01
 """The longest time for which the replay at startup runs before it yields to other tasks."""
 TRANSIT_SHARE: Final = 1 / 32
-"""The share of the free memory for each of the inbox and the disk's backlog.
+"""The share of the free memory that the inbox may take. The disk's backlog may take as much again.
 
-A full inbox becomes one write batch, and the write-ahead log then holds four of that size in memory. With a smaller
-share, a replica would take longer to catch up.
+A full inbox becomes one write batch, and the write-ahead log then holds four batches of that size in memory. With a
+smaller share, a replica would take longer to catch up.
 """
 
 
@@ -92,10 +92,10 @@ class Driver(Parts):
         await self.loop.run(self._turn)
 
     def read_between_turns(self, query: bytes) -> bytes | None:
-        """Return the reply to a stale query of an opaque machine, or None if the query needs a turn.
+        """Return the reply to a stale query of a user's machine, or None if the query must go through a turn.
 
-        A turn gives the rejection if there is no state to read. After a turn that has raised, `_is_in_turn` stays True,
-        and the state may have half a batch.
+        Without a state, the query goes through a turn, which rejects it. After a turn that has raised, `_is_in_turn`
+        stays True, since the state may hold half a batch.
         """
         if self._turns_context is None or self.hosted is None or self._is_in_turn or self.is_closed:
             return None
@@ -122,7 +122,7 @@ class Driver(Parts):
             inputs.insert(0, Version(self._cluster_version))
         coalescer = self.coalescer
         if inputs or began_us >= self._wake_us or (coalescer.waiting and coalescer.awaited_commands <= 0):
-            # Put the merged single commands first, since the inbox may hold later commands from the same clients.
+            # Put the coalesced commands first, since the inbox may hold later commands from the same clients.
             if coalescer.waiting:
                 inputs[:0] = coalescer.take(began_us)
             self._turn_at(began_us, inputs)
@@ -197,7 +197,7 @@ class Driver(Parts):
             self._inbox.put(free_space)
 
     def _announce_memory(self) -> None:
-        """Tell the peers if this replica's memory has changed by enough for them to notice."""
+        """Tell the peers if this replica's free memory, as rounded for them, has changed."""
         memory = self.memory.pressure is Pressure.FULL, self.memory.announced_bytes
         if memory != self._announced_memory:
             self._announced_memory = memory
@@ -207,7 +207,7 @@ class Driver(Parts):
     def _bound_transit(self, free_bytes: int) -> None:
         """Let the inbox and the disk's backlog each take at most `TRANSIT_SHARE` of the free memory.
 
-        Admission does not pace the commands that a replica has missed. They come as fast as its peers can send them.
+        The limit matters while a replica catches up: admission does not pace the commands that it has missed.
         """
         share_bytes = int(TRANSIT_SHARE * free_bytes)
         self._inbox.max_bytes = min(self.config.limits.link_queue_bytes, max(READ_BYTES, share_bytes))
@@ -266,7 +266,7 @@ class Driver(Parts):
 
 
 def _reject(item: Input) -> None:
-    """Tell whoever waits for an input that no turn will take it."""
+    """Reject an input that no turn will take, if someone waits for it."""
     error = Rejected("closed", "the replica is shutting down")
     if isinstance(item, Submit):
         item.waiter.fail(0, item.count, error)
@@ -277,4 +277,4 @@ def _reject(item: Input) -> None:
 
 
 Running = Callable[[], Awaitable[Driver | None]]
-"""A function that returns the running driver, after a restart if need be, or None if the replica has ended."""
+"""Returns the running driver, or None if the replica has ended. During a restart it waits for the next driver."""

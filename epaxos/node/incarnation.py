@@ -51,7 +51,7 @@ from epaxos.storage.volume import DirectoryVolume
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """What all incarnations of a replica share. `open_replica` explains its arguments."""
+    """The settings that all incarnations of a replica share. `open_replica` explains them."""
 
     name: str
     data: str | Path | Volume
@@ -62,17 +62,16 @@ class Setup:
     network: Network | None = None
     rng: random.Random | None = None
     home: Path = field(default_factory=system.working_directory)
-    """Where relative paths begin. The program may change its working directory while the replica runs."""
+    """The base of relative paths. It is fixed at the start, since the program may change its working directory."""
     connection_ids: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
     def is_virtual(self) -> bool:
-        """True if the data is in no directory, as in a virtual cluster."""
+        """True if the data is not in a directory, as in a virtual cluster."""
         return not isinstance(self.data, str | Path)
 
     @cached_property
     def volume(self) -> Volume:
-        """The place of the data."""
         return DirectoryVolume(Path(self.data), self.home) if isinstance(self.data, str | Path) else self.data
 
 
@@ -80,7 +79,7 @@ class Incarnation:
     """One run of a replica, with one driver."""
 
     driver: Driver
-    """It exists once `running` has opened the volume."""
+    """Set once `running` has opened the volume."""
 
     def __init__(
         self,
@@ -89,7 +88,7 @@ class Incarnation:
         machine: StateMachine | BatchMachine,
         other_code: OtherCode | None,
     ) -> None:
-        """`other_code` is the error that ended the previous incarnation, at a command that this code cannot run.
+        """`other_code` is set if the previous incarnation ended at a command that this release cannot run.
 
         This incarnation then runs without a state, until it has fetched a snapshot from after that command.
         """
@@ -102,7 +101,7 @@ class Incarnation:
             self.joining = setup.joining._replace(read_replica=True)
         self._listen: Callable[[], Sequence[trio.SocketListener]] = list
         self.has_served = False
-        """True once it has taken clients."""
+        """True once this incarnation has taken clients."""
 
     @asynccontextmanager
     async def running(self, *, binds_clients: bool, ignore_snapshot: bool) -> AsyncIterator[Driver]:
@@ -156,7 +155,7 @@ class Incarnation:
                     yield self.driver
 
     def listen(self) -> Sequence[trio.SocketListener]:
-        """Open the client port. Until now the kernel has refused connections, so that clients fail over."""
+        """Listen on the client port. Until now the kernel refused connections, so that clients failed over."""
         listeners = self._listen()
         self.driver.exposure.listening_for_clients(listeners)
         return listeners
@@ -171,12 +170,12 @@ class Incarnation:
 
     @property
     def has_used_machine(self) -> bool:
-        """True if the machine may hold a state, or the program may have seen it. No snapshot is loaded into it then."""
+        """True if the machine may hold state, or the program may have seen it. It can then not load a snapshot."""
         return self.has_served or (self._other_code is None and self.driver.engine.applied.last_scc > 0)
 
 
 def _ended_incarnations(roster: Roster, records: PeerRecords) -> dict[MemberId, int]:
-    """As `OpaqueMachine.ended_incarnations`. A learner has none, since no voter takes its state."""
+    """Implement `OpaqueMachine.ended_incarnations`. A learner reports none, since no voter copies its state."""
     if roster.newest is None or roster.me not in roster.voters(roster.newest):
         return {}
     keys = roster.voter_keys()
@@ -189,11 +188,12 @@ def _ended_incarnations(roster: Roster, records: PeerRecords) -> dict[MemberId, 
 
 @contextmanager
 def _explaining(driver: Driver) -> Iterator[None]:
-    """Add to the errors of the machine what only the driver knows."""
+    """Add the driver's knowledge to the errors that end an incarnation."""
     try:
         yield
     except StateFetched:
-        # Loading that snapshot would take time for nothing, and would fail if a newer release has migrated it.
+        # A voter that fetched only to free memory does not load the snapshot. Loading would waste time, and would fail
+        # if a newer release has migrated the state.
         if driver.readiness.fetches_in_vain and (cause := driver.readiness.other_release) is not None:
             driver.log.event("state_fetched", "it has fetched a snapshot to free its memory, and goes on voting")
             raise copy.copy(cause) from None
@@ -236,7 +236,7 @@ async def _driving(driver: Driver, began_s: float, other_code: OtherCode | None)
                 raise StorageError(f"{why_not}. The earlier release can still start on the data of {driver.name}")
             await driver.replay(0 if other_code is None else other_code.checkpoint)
             if version.is_below_oldest:
-                await version.raise_to_oldest()  # only now: a start that cannot load keeps its way back
+                await version.raise_to_oldest()  # after the replay, so that a failed start can be rolled back
             driver.look_at_free_space()
             if not driver.rollback_check.awaits_callers:
                 driver.first_turn()  # the protocol reads its log in the first turn, before the replica listens
@@ -273,10 +273,7 @@ async def _driving(driver: Driver, began_s: float, other_code: OtherCode | None)
 
 
 async def _each_second(driver: Driver) -> None:
-    """Each second, sample the readiness and the rates of commands, and measure the free disk space.
-
-    Other programs use the disk too, so its free space can change without a write by this replica.
-    """
+    """Each second, log new warnings, sample the readiness and the command rates, and measure the free disk space."""
     logged = Pressure.NONE
     was_short = False
     missing = ""
@@ -302,7 +299,7 @@ async def _each_second(driver: Driver) -> None:
         driver.recent.sample()
         driver.store.measure_free_space()
         if driver.pressure:
-            driver.store.reclaim()  # deletions count as free space only then, and no write may come to cause it
+            driver.store.reclaim()  # deleted records count as free only after this, and no write may trigger it
         driver.look_at_free_space()
         if driver.memory.pressure:
             driver.loop.wake()  # run an engine turn, which measures the memory again
@@ -344,7 +341,7 @@ def _check(machine: object) -> None:
 
 
 def _owner(config: Config, name: str, machine: StateMachine | BatchMachine, joining: Joining) -> Owner:
-    """Return the replica that the data directory must belong to."""
+    """Return the identity that the data directory must have."""
     return Owner(
         cluster=config.cluster,
         replica=name,

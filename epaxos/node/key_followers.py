@@ -1,4 +1,4 @@
-"""Lets one task read the end of the log for all followers of keys, and wake those that have something to read."""
+"""Wakes the readers of `log(key=…)` when their key gets an entry. One task reads the log on behalf of all."""
 
 from collections.abc import Iterable
 
@@ -12,11 +12,11 @@ from epaxos.packing import unpack_commands
 
 
 class KeyFollowers:
-    """The followers of keys that wait at the end of one replica's log.
+    """The readers that follow one key each, and wait at the end of this replica's log.
 
-    Whichever holds the lock reads each new page, which indexes it, and wakes the followers of its keys. It wakes all at
-    a checkpoint, or the position of a quiet key would stay behind until its place is compacted. It also wakes all after
-    a restart or an error, which each handles by itself.
+    The follower that holds the lock reads and indexes each new page, and wakes the followers of the keys in it. At a
+    checkpoint it wakes every follower, or the position of a quiet key would fall behind and be compacted. It also wakes
+    every follower after a restart or an error, which they handle themselves.
     """
 
     def __init__(self) -> None:
@@ -24,10 +24,10 @@ class KeyFollowers:
         self._waiting: dict[bytes, set[trio.CancelScope]] = {}
         self._incarnation = 0
         self._cursor = 0
-        """The cursor up to which the log has nothing for those that wait."""
+        """Up to this cursor, the log has no entry for a waiting follower."""
 
     async def wait(self, dispatcher: Dispatcher, key: bytes, incarnation: int, cursor: int) -> None:
-        """Return once the log may have more for a key. The caller has just read to its end, which is at `cursor`."""
+        """Return once the log may have a new entry for `key`. The caller has just read the log to its end, `cursor`."""
         if not self._waiting:
             self._incarnation = incarnation
             self._cursor = cursor
@@ -47,7 +47,7 @@ class KeyFollowers:
                     self._waiting.pop(key, None)
 
     def _look(self, driver: Driver | None) -> trio.lowlevel.ParkingLot | None:
-        """Read a page, and wake those whom it concerns. At the end of the log, return the lot in which to wait."""
+        """Read a page, and wake the followers of its keys. At the end of the log, return the lot to wait in."""
         if driver is None or driver.incarnation != self._incarnation:
             self._wake(self._waiting)
             return None

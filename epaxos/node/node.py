@@ -1,11 +1,11 @@
-"""The one owner of a replica's life: its start, its restarts, its ports and the order of its stop.
+"""Owns the life of a replica: its start, its restarts, its ports and the order of its stop.
 
 `epaxos replica` and `open_replica` each run one `Node`. `epaxos run` and `replicate` build on `open_replica`, and
 `serve_clients` adds a port to its node.
 
-A node outlives its *incarnations* (`incarnation.py`). An incarnation ends when the replica has fetched a snapshot, or
-must fetch one, since a running state machine is never reloaded. The next one then gets a new machine from the factory.
-Without a factory, the first incarnation that has used the machine is the last that serves.
+A node outlives its *incarnations* (`incarnation.py`). A running state machine is never reloaded, so an incarnation ends
+when the replica has fetched a snapshot, or must fetch one. The next incarnation gets a new machine from the program's
+factory. Without a factory, the node serves no more once an incarnation that used the machine has ended.
 """
 
 import copy
@@ -48,16 +48,16 @@ SAVE_MAX_S: Final = 30.0
 
 
 class Process:
-    """What a process that runs nothing but the replica does at each incarnation. A program's process does nothing."""
+    """Hooks for a process that runs only the replica. In a user's program they do nothing."""
 
     def loaded(self) -> None:
-        """The state is loaded, and the replica is about to take clients."""
+        """Called when the state is loaded, and the replica is about to take clients."""
 
     def closing(self) -> None:
-        """An incarnation that has taken clients begins to close."""
+        """Called when an incarnation that has taken clients begins to close."""
 
     def restarting(self) -> None:
-        """That incarnation has closed, and its state is about to be freed."""
+        """Called when an incarnation has closed, just before its state is freed."""
 
 
 class Node:
@@ -74,7 +74,7 @@ class Node:
         ignore_snapshot: bool = False,
         process: Process | None = None,
     ) -> None:
-        """`machine` is a factory of new machines, or the only one. `prepare` gets each machine before its use.
+        """`machine` is a machine, or a factory of new machines. `prepare` is called with each machine before its use.
 
         With a `server`, the node binds the replica's client port.
         """
@@ -91,17 +91,18 @@ class Node:
         self._process = process or Process()
         self._subject = Subject(setup.name)
         self._other_code: OtherCode | None = None
-        """The error that ended the last incarnation, at a command that this code cannot run."""
+        """Set if the last incarnation ended at a logged command that this release of the program cannot run."""
         self._load_ms = 0
         """The longest time that an incarnation has taken to load."""
         self._replica: Replica | None = None
         self._handover: Handover | None = None
-        """For a program's own machine with `save`: takes the snapshots that a stop or an edited peer needs."""
+        """Has snapshots taken before a stop, or for a peer with changed code. Only for a user's machine with `save`."""
         self._is_spent = False
-        """True if the only machine was used in an earlier incarnation. The node then only fetches a snapshot."""
+        """True if there is no factory, and an earlier incarnation used the machine. The node then only fetches a
+        snapshot."""
         self._has_begun = trio.Event()
         self._serving: tuple[Driver, trio.Nursery] | None = None
-        """The incarnation that takes clients, with the nursery of its ports."""
+        """The driver of the incarnation that takes clients, and the nursery in which its ports run."""
         self._guests: list[Guest] = []
         self._signals = ExitStack()
         self._is_stopping = False
@@ -109,11 +110,11 @@ class Node:
         self._ending = trio.Event()
         self._has_ended = False
         self._failure: tuple[Exception, BaseException | None] | None = None
-        """The error that has ended the last incarnation, with its context."""
+        """The error that ended the last incarnation, and that error's `__context__`."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Start the replica, and `stop` it at the end of the block. The error that stops it sooner ends the block."""
+        """Start the replica, and `stop` it when the block ends. If the replica fails, the block raises its error."""
         setup = self._setup
         if not (system.IS_LINUX or setup.is_virtual):
             self._log.event("development_only", f"on {system.NAME} a replica is for development: {system.LACKING}")
@@ -132,13 +133,13 @@ class Node:
                         if not self._has_stopped:
                             await self.stop()
                     self._ending.set()
-                    if self._serving is None:  # it is loading, or waits for its promotion
+                    if self._serving is None:  # the replica is still loading, or waits for its promotion
                         nursery.cancel_scope.cancel()
             except Exception:
                 if self._failure is None:
                     raise
-                # Any other error is that of a call which the failure has interrupted. Nor is the cancellation of the
-                # block what has led to the failure.
+                # Raise the replica's failure, since any other error comes from a call that the failure interrupted.
+                # Restore its context, or the traceback would blame the cancellation of the block.
                 failure, context = self._failure
                 try:
                     raise failure
@@ -146,7 +147,7 @@ class Node:
                     failure.__context__ = context
 
     async def replica(self) -> Replica:
-        """Return the handle of all incarnations, once the first takes clients. A learner waits for its promotion."""
+        """Return the handle of all incarnations, once the replica takes clients. A learner must be promoted first."""
         await self._has_begun.wait()
         assert self._replica is not None
         return self._replica
@@ -173,12 +174,12 @@ class Node:
     # -- the stop
 
     def stop_at_sigterm(self, timeout_s: float, *, drain: Step | None = None, save: Step | None = None) -> None:
-        """Have SIGTERM wait for `stop`, whose snapshot takes at most `timeout_s`."""
+        """Make SIGTERM run `stop` before it ends the process. The last snapshot may take up to `timeout_s`."""
 
         async def stop() -> None:
             if not self._has_stopped:
                 await self.stop(drain=drain, save=save, is_dying=True)
-            self._log.close()  # the process is about to die, with the thread that writes the lines
+            self._log.close()  # flush the log now: its writer thread dies with the process
 
         self._signals.enter_context(before_sigterm(stop, timeout_s))
 
@@ -186,33 +187,33 @@ class Node:
         """Take the steps of a clean stop. The replica votes until the block of `running` ends.
 
         A replicated object passes `drain`, which ends its calls, and `save`, which has its last snapshot taken. A
-        replica that is cancelled takes no step, so its peers treat it as after a crash. `stop.py` has the reasons.
+        cancelled replica skips all steps, so to its peers it has crashed. `stop.py` explains the steps.
 
-        A program that `is_dying` of a signal still makes calls. It keeps its sessions, or those calls would raise.
+        With `is_dying`, a signal is ending the program. Its sessions stay open, or its remaining calls would raise.
         """
         if self._replica is None or trio.current_effective_deadline() == -math.inf:
             return
         self._is_stopping = True
         until_s = trio.current_time() + DRAIN_MAX_S
-        # 1. Take no more clients, and answer those that wait. That may need a quorum, so the peers hear nothing yet.
+        # 1. Refuse new clients, and answer those that wait. That may need a quorum, so do not tell the peers yet.
         if self._serving is not None:
             await self._serving[0].front_ends.drain()
         if drain is not None:
             await drain()
         if not is_dying:
             await self._replica._close_sessions()
-        # 2. Tell the peers. If too few voters stay, they begin no further pop, nor a call of an object.
+        # 2. Tell the peers. If too few voters stay, the peers begin no further blocking pop or call of an object.
         if self._serving is not None:
             self._serving[0].announce(is_stopping=True)
             self._serving[0].next_stop.unpark_all()
-        # 3. Leave nothing behind that the next start or a peer would have to wait for.
+        # 3. Take the last snapshot and give up read leases, so that neither the next start nor a peer must wait.
         if save is not None:
             await save()
         if self._handover is not None:
             await self._handover.stop()
         if self._serving is not None:
             await give_up_leases(self._serving[0])
-        # 4. Vote until the peers have settled the pops that are under way.
+        # 4. Go on voting until the peers have finished the blocking pops that are under way.
         if self._serving is not None:
             await stay_while_needed(self._serving[0], until_s)
         self._has_stopped = True
@@ -221,7 +222,7 @@ class Node:
 
     async def _live(self) -> None:
         """Run one incarnation after the other. This is the only loop that restarts a replica."""
-        HOME.set(self._setup.home)  # in this task, so the program's own tasks do not see it
+        HOME.set(self._setup.home)  # set in this task, so that the program's own tasks do not see it
         machine: Machine | None = None
         try:
             with ExitStack() as held:
@@ -244,16 +245,16 @@ class Node:
 
     @contextmanager
     def _new_machine(self) -> Iterator[Machine]:
-        """Make a machine, and report its long calls while the block lasts.
+        """Make a machine, and log its slow methods while the block lasts.
 
-        That takes a thread in real time, which a virtual cluster can do without. Only the included machines need it
-        there too, since that thread also enforces their deadlines.
+        Watching the methods takes a thread that runs in real time, so a virtual cluster does not watch a user's
+        machine. Objects and SQLite are always watched, since that thread also enforces their deadlines.
         """
         machine: Machine = self._machine() if self._has_factory else self._machine  # type: ignore[assignment, operator]
         runs_program = isinstance(machine, StateMachine) and not isinstance(machine, PlainLog)
         is_watched = isinstance(machine, DescribedMachine) or (runs_program and not self._setup.is_virtual)
         with (
-            closing_database(machine if self._has_factory else None),  # whoever has passed a machine closes it
+            closing_database(machine if self._has_factory else None),  # a machine that was passed in stays open
             reporting(partial(self._log.event, "slow_method")) if is_watched else nullcontext(),
         ):
             self.machine_type = type(machine)
@@ -268,7 +269,7 @@ class Node:
         gc.collect()
 
     async def _incarnate(self, machine: Machine) -> bool:
-        """Run one incarnation. Return True if the next one needs a new machine, or raise the error that ends all."""
+        """Run one incarnation. Return True if the next needs a new machine. Raises any error that ends the node."""
         incarnation = Incarnation(self._setup, self.live.config, machine, self._other_code)
         try:
             await self._run(incarnation)
@@ -284,8 +285,8 @@ class Node:
             is_used = incarnation.has_used_machine
             if is_used and not self._has_factory:
                 if isinstance(machine, DescribedMachine):
-                    raise refusal(error, is_alone=True) from None  # it cannot load the snapshot of a peer
-                self._is_spent = True  # without the fetch, each start would use its machine and meet the same write
+                    raise refusal(error, is_alone=True) from None  # objects and SQLite cannot load a snapshot now
+                self._is_spent = True  # fetch anyway, or every later start would stop at the same write
             other_code = copy.copy(error)  # without the traceback, which holds the state
             other_code.machine = cast(StateMachine, machine) if is_used and incarnation.joining.read_replica else None
             self._start_over(other_code)
@@ -306,7 +307,7 @@ class Node:
             return True
 
     def _start_over(self, other_code: OtherCode | None) -> None:
-        """Forget what held only for the state that has ended."""
+        """Prepare the next incarnation. `ignore_snapshot` applied only to the state that has just ended."""
         self._other_code = other_code
         self._ignores_snapshot = False
 
@@ -320,7 +321,7 @@ class Node:
             with self._subject.showing(Replica(driver)):
                 if self._other_code is not None and not driver.membership.roster.others():
                     raise refusal(self._other_code, is_alone=True)
-                if self._other_code is not None and not self._has_factory:  # the only machine must stay new
+                if self._other_code is not None and not self._has_factory:  # keep the only machine unused
                     await await_remedy(driver, self._other_code)
                 await incarnation.await_clients()
                 try:
@@ -332,7 +333,7 @@ class Node:
             nursery.cancel_scope.cancel()
 
     def _attach(self, driver: Driver, nursery: trio.Nursery) -> None:
-        """Give an incarnation the program's calls and ports."""
+        """Route the program's calls to this incarnation, and start the program's servers in it."""
         other_code = self._other_code
         self._load_ms = max(self._load_ms, driver.load_ms)
         driver.announce(load_ms=self._load_ms)
@@ -348,7 +349,7 @@ class Node:
         if other_code is not None and not driver.engine.snapshots.has_state:
             nursery.start_soon(await_remedy, driver, other_code)
         self._serving = driver, nursery
-        if self._is_stopping:  # the stop began during the load, and would not drain a port that opens now
+        if self._is_stopping:  # the stop began during the load, so it would not drain a port that opened now
             driver.announce(is_stopping=True)
             return
         for guest in self._guests:

@@ -1,4 +1,4 @@
-"""The public handle of a running replica. `node/` does the work."""
+"""`Replica`, the public handle of a running replica. It passes each call on to the other parts of `node/`."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
@@ -68,7 +68,7 @@ class Replica[Machine = Any]:
     """
 
     def __init__(self, driver: Driver, node: Life | None = None) -> None:
-        """Without a `node` the handle is that of a port, and ends with this incarnation."""
+        """A handle without a `node` serves one port, and ends with this incarnation."""
         self._life = node
         self.name = driver.name
         self.config = driver.config
@@ -82,7 +82,7 @@ class Replica[Machine = Any]:
         self._many = ManyProposals(self.dispatcher)
         self._function_reads = FunctionReads(self.dispatcher, self._retries)
         self._first_status: dict[str, Any] = {}
-        """The status at the beginning of the last incarnation, if another one may follow."""
+        """The status at the start of the latest incarnation. `status` falls back on it between incarnations."""
 
     def _attach(self, driver: Driver) -> None:
         """Continue with a new incarnation."""
@@ -91,7 +91,7 @@ class Replica[Machine = Any]:
         self._first_status = status_of(driver)
 
     async def _close_sessions(self) -> None:
-        """End the sessions of the calls with `retry_s`."""
+        """End the sessions that calls with `retry_s` have opened."""
         await self._many.close()
         await self._retries.close()
 
@@ -157,8 +157,8 @@ class Replica[Machine = Any]:
         transaction. If some fail, the call raises Incomplete. Its `results` has for each command the result, or the
         Rejected, Unknown or Refused that `propose` would raise.
 
-        A long list goes in parts. Each has its own timeout, and none follows a part that has timed out or found no
-        room. `retry_s` is as for `propose`, and counts for each part, which then has at most 1,024 commands.
+        A long list is sent in parts, each with its own timeout. Once a part has timed out or found no room, the rest is
+        not sent. `retry_s` is as for `propose`, and counts for each part, which then has at most 1,024 commands.
         """
         if not self.dispatcher.is_opaque:
             raise TypeError(NOT_OPAQUE)
@@ -202,13 +202,13 @@ class Replica[Machine = Any]:
         """Call the function `query` with the state machine, and return its value or raise its exception.
 
         The function runs once, and only at this replica. It runs in the same thread as `apply`, at the read's place in
-        the order of commands. It must change nothing, and read only the keys in `reads`. Without keys it may read all.
+        the order of commands. It must change nothing, and read only the keys in `reads`. Without keys it may read any.
         Built-in containers in its value are copied, and it must copy any other mutable object itself.
         `testing.check_machine` tests these rules.
 
         The function sees its caller's context variables, such as a request's tenant, but not its thread-local data. It
         computes with the machine's settings of `decimal`. A variable or a precision that it sets ends with its call.
-        The caller's value of a variable hides one that `apply` has set, so keep a machine's state in its attributes.
+        The caller's value of a variable hides the value that `apply` set, so keep a machine's state in attributes.
 
         The read is linearizable. With `stale` it asks no peer, and may miss acknowledged writes. It then works without
         a quorum, and at a read replica. With `retry_s` the call waits for its peers and retries for that many seconds,
@@ -225,7 +225,7 @@ class Replica[Machine = Any]:
         else:
             check_seconds("retry_s", retry_s)
             result = await self._retries.read(partial(self.dispatcher.ask, entries, stale=stale), retry_s)
-        # The check follows the read, since the replica may learn of its missing machine while the read waits.
+        # Check after the read, since the replica may learn only meanwhile that it lacks its cluster's machine.
         if not result and (why := self._missing_machine()):
             raise Rejected("closed", why)
         return result
@@ -288,10 +288,10 @@ class Replica[Machine = Any]:
     def position_of(
         self, after: int = 0, *, cluster_id: str, key: bytes | None = None, checkpoint: int = 0, of: str | None = None
     ) -> str:
-        """Return the position for an older consumer's saved numbers: a cursor, an offset with its key, or a checkpoint.
+        """Convert a number that an older consumer saved into a position: a cursor, a key's offset, or a checkpoint.
 
-        `cluster_id` is that of the status at the time of the save. With a cursor, `of` is the saved `log_id`, by
-        default that of this replica, and `checkpoint` is where the consumer goes on at another disk.
+        `cluster_id` is the status field at the time of the save. With a cursor, `of` is the saved `log_id`, by default
+        this replica's, and `checkpoint` is where the consumer continues if the disk is another.
         """
         check_key(key)
         return text_of_number(after, key, checkpoint, of or self._log_id, cluster_id)

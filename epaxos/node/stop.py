@@ -1,17 +1,17 @@
 """The steps of a replica's clean stop that concern its peers. `Node.stop` has the order of all steps.
 
-A stop harms the others if it is the one that ends the majority. Say that CA has proposed the pop of a job, and VA and
-IR exit. The pop executes after their restart, when its worker has long gone, and the job is lost. So:
+A stop can harm the peers if it leaves no majority. Say that CA has proposed a blocking pop of a job, and VA and IR
+exit. The pop executes after their restart, when its client has long gone, and the job is lost. So:
 
-1. A replica with a gateway reports the voters on which it relies (`Report.relies_on`). At first these are all.
+1. A replica that serves Redis clients reports the voters on which it relies (`Report.relies_on`): at first, all.
 2. A voter that stops says so (`Report.is_stopping`), and goes on voting while a linked peer relies on it.
-3. If enough voters stay, that peer lets it go at once. So a rolling restart waits for one round trip.
-4. Otherwise the cluster *is closing*. The peer begins no further pop, and lets the voter go once it holds no element.
-   An element in an unsent reply counts too. If its client does not read, the peer disconnects it, and pushes it back.
+3. If enough voters stay, that peer releases the voter at once. So a rolling restart waits for one round trip.
+4. Otherwise the cluster *is closing*. The peer begins no further pop, and releases the voter once every popped element
+   is delivered. If a client does not read its reply, the peer disconnects it and pushes the element back.
 
-The peer with the pops decides, so the rule assumes nothing about which of two stops is heard first. A dead peer has no
-link, and an older release relies on nobody. Replicated objects hold their calls back by the same `is_closing`, and
-so does a machine with `save`: its next release could not replay a write that has missed the last snapshot.
+The peer with the pops decides, so it does not matter which of two stops is heard first. A dead peer has no link, so it
+holds no voter back. Calls of replicated objects also wait while the cluster `is_closing`. So do the writes of a machine
+with `save`, since its next release could not replay a write that came after the last snapshot.
 """
 
 from typing import Final
@@ -25,13 +25,13 @@ from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
 
 GIVE_UP_US: Final = 2_000_000
-"""The longest time by which giving up the leases delays a stop."""
+"""The longest time for which a stop waits to give up its read leases."""
 ANSWER_S: Final = 1.0
-"""How long a stop waits for a silent peer while enough voters stay, besides a round trip."""
+"""How long, on top of a round trip, a stop waits for a silent peer if enough voters stay."""
 
 
 def is_closing(driver: Driver) -> bool:
-    """True if voters stop, and those that stay are too few to commit another command."""
+    """True if some voters are stopping, and the remaining voters are too few to commit a command."""
     roster = driver.membership.roster
     if not any(peer.report.is_stopping for peer in roster.peers.values()) or (found := roster.newest) is None:
         return False
@@ -42,7 +42,7 @@ def is_closing(driver: Driver) -> bool:
 
 
 async def follow_stops(driver: Driver) -> None:
-    """Hold pops and writes back while the cluster is closing, and report on which voters the pops rely. Never ends."""
+    """Hold back pops and writes while the cluster is closing, and keep `Report.relies_on` up to date. Never returns."""
     front_ends = driver.front_ends
     has_release = driver.hosted is not None and driver.hosted.release is not None
     while True:
@@ -54,16 +54,16 @@ async def follow_stops(driver: Driver) -> None:
         driver.announce(relies_on=tuple(each.name for each in voters if needs_all or not each.report.is_stopping))
         if closing:
             await driver.next_change.park()
-        elif any(each.report.is_stopping for each in voters):  # its next report may say that it is back
+        elif any(each.report.is_stopping for each in voters):  # a stopping voter may report that it is back
             await driver.next_report.park()
         else:
             await driver.next_stop.park()
 
 
 async def stay_while_needed(driver: Driver, until_s: float) -> None:
-    """Return once no linked peer relies on this replica, which has announced its stop.
+    """Return once no linked peer relies on this replica. Call it after the stop is announced.
 
-    While its vote can settle the pops of a closing cluster, it waits until `until_s`. Otherwise it waits only briefly.
+    If the cluster is closing and this replica's vote can finish its pops, wait until `until_s`. Else wait only briefly.
     """
     roster = driver.membership.roster
     answered_s = trio.current_time() + ANSWER_S + roster.longest_rtt_us / 1e6
@@ -79,7 +79,7 @@ async def stay_while_needed(driver: Driver, until_s: float) -> None:
 
 
 class _Outcome:
-    """The `Waiter` of a revocation. The stop goes on after either outcome."""
+    """The `Waiter` of `GiveUpLeases`. The stop goes on whether that succeeds or fails."""
 
     def __init__(self) -> None:
         self.is_known = trio.Event()

@@ -1,1 +1,1 @@
-"""The way of a call from its caller to the driver, and back. Begin with `dispatcher`."""
+"""Carries a program's calls to the driver, with their sessions and retries. Begin with `dispatcher.py`."""

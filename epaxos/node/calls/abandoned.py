@@ -1,11 +1,11 @@
-"""The sessions that their callers have left while a command could still execute: the opening, or a copy of a list.
+"""Reuses or ends the sessions whose callers gave up while a command, or the opening, could still execute.
 
-Say that such a session went on at once. A new command could get the number of an old copy, and so that copy's result.
-Say that it were forgotten. Callers that give up 100 times a second would fill the cluster's table of sessions. Ending
-each would not do either, since that takes a Barrier, which holds up the commands of all sites.
+Such a session cannot be reused at once: a new command could get the number, and so the result, of an old command. It
+cannot be forgotten: callers that give up 100 times a second would fill the cluster's table of sessions. Nor can each be
+ended alone, since that takes a Barrier, which holds up the commands of all sites.
 
-So a session is used again once all its numbers have executed: any later copy is then a repeat, without an effect. Only
-the sessions whose copies never come are ended, many with one Barrier.
+So a session is reused once all its numbers have executed: any later copy of a command is then a harmless repeat. A
+session whose commands never execute is ended, together with many others in one Barrier.
 """
 
 import math
@@ -21,22 +21,22 @@ from epaxos.node.calls.dispatcher import Dispatcher
 from epaxos.node.calls.proposals import Proposal
 
 TABLE_SHARE: Final = 20
-"""One replica's abandoned sessions are ended before they take more than this share of `limits.sessions`."""
+"""Abandoned sessions are ended once one replica has `limits.sessions / TABLE_SHARE` of them."""
 
 
 class AbandonedSessions:
-    """The abandoned sessions of one replica handle. All are FIFO, or none is."""
+    """The abandoned sessions of one replica handle. Either all of them are FIFO, or none is."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._most = min(ENDS_MAX, math.ceil(dispatcher.driver.config.limits.sessions / TABLE_SHARE))
         self._sent: dict[BareSession, int] = {}
-        """For each session, the oldest first: the highest number that it has given to a command."""
+        """The highest number that each session has given to a command. The oldest session comes first."""
         self._ending: list[tuple[Proposal, dict[BareSession, int]]] = []
         """The Barriers that are under way, each with its sessions."""
 
     def add(self, session: BareSession, sent: int) -> None:
-        """Keep a session, in which copies up to the number `sent` may yet execute."""
+        """Keep a session whose commands up to the number `sent` may yet execute."""
         self._sent[session] = sent
 
     def take(self) -> tuple[BareSession, int] | None:
@@ -72,9 +72,9 @@ class AbandonedSessions:
         return proposal
 
     def _take_back(self) -> None:
-        """Keep the sessions of each Barrier that has failed, for the next Barrier.
+        """Put the sessions of each failed Barrier back, so that the next Barrier ends them.
 
-        They get a number that never executes. The failed Barrier may still end them, so no caller may use them.
+        They get the number -1, which never executes. So `take` skips them, since the failed Barrier may still end them.
         """
         ending = self._ending
         self._ending = [(proposal, ended) for proposal, ended in ending if proposal.left]

@@ -22,7 +22,7 @@ class BareSession:
         self._dispatcher = dispatcher
 
     async def propose(self, command: bytes, *, writes: Iterable[bytes], number: int) -> bytes:
-        """Make one attempt, as `Replica.propose`. Rejected says nothing about earlier attempts."""
+        """Make one attempt, as `Replica.propose`. After Rejected, an earlier attempt may still take effect."""
         return await self._dispatcher.ask(self.stamp(opaque_command(command, writes=writes), number))
 
     def stamp(self, command: Command, number: int) -> Command:

@@ -62,20 +62,17 @@ class CoalescedTasks:
         return pack_commands(secret, self.commands.values()), len(self._tasks)
 
     def reply(self, first: int, count: int, data: Outcome) -> None:
-        """See `submission.Waiter`."""
         task = self._tasks[first]
         if self.commands.pop(task, None):
             trio.lowlevel.reschedule(task, Value(data))
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`."""
         for number in range(first, first + count):
             self.reply(number, 1, copy(error))  # each task needs an exception object of its own to raise
 
 
 class CoalescedRequests:
-    """A coalesced submission of packed commands from client connections. As their `Waiter`, it passes each outcome to
-    its client.
+    """A coalesced submission of packed commands from client connections, and the `Waiter` of those commands.
 
     A client that disconnects does not cancel its command.
     """
@@ -92,11 +89,9 @@ class CoalescedRequests:
         return packed, len(self.waiters)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`."""
         self.waiters[first].reply(0, 1, data)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`."""
         for waiter in self.waiters[first : first + count]:
             waiter.fail(0, 1, error)
 
@@ -109,13 +104,11 @@ class Coalescer:
         self.waiting: list[tuple[CoalescedTasks | CoalescedRequests, int]] = []
         """The submissions for the next turn, each with the monotonic time of its first command, in microseconds."""
         self.awaited_commands = 0
-        """How many more packed commands may arrive before the driver is woken for a turn. See
-        `Turn.awaited_commands`."""
+        """How many more commands must arrive before the driver is woken. See `Turn.awaited_commands`."""
         self._of_tasks: dict[tuple[int, int], CoalescedTasks] = {}
-        """The open submissions of tasks. The key is a pair: the flags of the commands, and their leaseholders."""
+        """The open submissions of tasks, by the flags and the leaseholders of their commands."""
         self._of_requests: dict[tuple[int, int], CoalescedRequests] = {}
-        """The open submissions of packed commands. The key is a pair: the result of `keys_read`, and the
-        leaseholders."""
+        """The open submissions of packed commands, by `keys_read` and the leaseholders of their commands."""
         self._secret = config.secret
         self._timeout_us = limits.request_timeout_ms * 1_000
         self._cancel = cancel

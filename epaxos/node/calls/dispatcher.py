@@ -26,15 +26,15 @@ from epaxos.packing import key_hash, pack_commands
 
 NOT_OPAQUE: Final = "opaque commands are for a StateMachine, and this replica runs a machine of batches"
 SWITCH_S: Final = 600.0
-"""The longest time for which a call that needs this replica's own state waits for the switch to its release.
+"""How long a call that needs local state waits for the cluster to switch to this replica's release.
 
-It is long, since the error may end the program, and with it the vote that the deploy needs.
+The wait is long because the error may end the program, and the deploy needs this replica's vote.
 """
 TURN_S: Final = 1.0
-"""A stale read takes a turn this often, so that the engine goes on measuring the age of its state."""
+"""This often, a stale read goes through a turn, so that the engine keeps measuring the age of its state."""
 YIELD_EVERY: Final = 16
 YIELD_S: Final = 0.001
-"""Stale reads let the replica and other tasks run after so many reads, or after this time if that comes first."""
+"""Stale reads yield to other tasks after `YIELD_EVERY` reads or `YIELD_S` seconds, whichever comes first."""
 
 
 def _loading() -> Rejected:
@@ -44,17 +44,17 @@ def _loading() -> Rejected:
 class Dispatcher:
     """Submits the commands of all clients of one replica.
 
-    That of the program's handle goes on through all incarnations, and its callers wait while there is none. That of a
-    port `is_last`: it ends with its driver, as the port's connections do.
+    The dispatcher of the program's handle outlives incarnations, and its callers wait during a restart. The dispatcher
+    of a port `is_last`: it ends with its driver, as the port's connections do.
     """
 
     def __init__(self, driver: Driver, *, is_last: bool = True) -> None:
         self.is_last = is_last
         """True if no further incarnation will be attached."""
         self.was_in_force = False
-        """True once the release of this process has been in force here."""
+        """True once the cluster has switched to the release that this process runs."""
         self.last_machine: StateMachine | None = None
-        """At a read replica that cannot run a call: the state before it, which serves until there is a later one."""
+        """At a read replica that met a call which it cannot run: the old machine, which serves until a fetch ends."""
         self._waiting = trio.lowlevel.ParkingLot()
         self.attached: Driver | None = driver
         """The driver of the present incarnation, or None between two incarnations."""
@@ -70,14 +70,14 @@ class Dispatcher:
         """The cluster version to report while no incarnation runs."""
         self._check_keys = driver.machine.check_keys if isinstance(driver.machine, DescribedMachine) else None
         self._may_be_bootstrapping = driver.rollout is not None and driver.rollout.is_bootstrapping
-        """True until this replica has seen that its cluster is bootstrapped."""
+        """True until this replica has seen its new cluster switch to the machine's version."""
         self._log = driver.log
         self._config = driver.config
         self._clock = driver.clock
         self.connection_ids = driver.connection_ids
         self._awaiting_quorum = trio.Lock()
         self._turn_s = -math.inf
-        """The time from which the next stale read takes a turn."""
+        """From this time on, the next stale read goes through a turn. See `TURN_S`."""
         self._yield_s = -math.inf
         self._unyielding_reads = 0
 
@@ -94,17 +94,17 @@ class Dispatcher:
         self._waiting.unpark_all()
 
     def detach(self) -> None:
-        """Let go of the last incarnation."""
+        """Drop the reference to the ended incarnation, so that its state can be freed."""
         self._cluster_version = self.cluster_version
         self.attached = None
 
     def end(self) -> None:
-        """Take note that no incarnation will follow."""
+        """Record that no incarnation will follow, and wake the callers that wait for one."""
         self.is_last = True
         self._waiting.unpark_all()
 
     async def running(self) -> Driver | None:
-        """See `driver.Running`. Between two incarnations it waits for the next."""
+        """Return the running driver, or None if the replica has ended. During a restart, wait for the next driver."""
         while self.attached is None or self.attached.is_closed:
             if self.is_last:
                 return None
@@ -112,7 +112,7 @@ class Dispatcher:
         return self.attached
 
     def new_connection_id(self) -> int:
-        """Return a number for a connection: conflicting commands of one connection take effect in order."""
+        """Return a new connection id. Conflicting commands with the same id take effect in order."""
         return next(self.connection_ids)
 
     def new_session(self) -> SessionId:
@@ -129,7 +129,7 @@ class Dispatcher:
         return self.attached is not None and session in self.session_table
 
     def last_executed(self, session: SessionId) -> int:
-        """See `session.Submitter`."""
+        """Return the highest number of a session that has executed here, or 0."""
         return self.session_table.last(session) if self.is_open(session) else 0
 
     def keep_result(self, session: SessionId, number: int) -> None:
@@ -157,20 +157,19 @@ class Dispatcher:
         The engine holds such a command for `limits.request_timeout_ms`, and rejects it only then. A caller that timed
         out meanwhile could not know that the command was never proposed, and would have to report Unknown.
         """
-        if self.is_last and self.attached is None:  # it has ended between two incarnations: it is closed, and not busy
+        if self.is_last and self.attached is None:  # the replica ended during a restart, so do not raise "busy"
             return
         if (driver := self.driver).engine.is_cut_off and not driver.is_closed:
             raise driver.engine.no_quorum()
 
     async def await_state(self) -> None:
-        """Return once the replica has a state or has ended, or its fetch has stood still for `timeout_s`.
+        """Return once the replica has a state or has ended, or its fetch has made no progress for `timeout_s`.
 
         Say that a program starts after `epaxos reset-state`, so its replica must fetch a state. Its first call is
         `snapshot`, `barrier` or `session`. If that call were rejected, the error would end the program's `with` block,
         which would abort the fetch. That would repeat at every start.
 
-        A voter with a new release waits for the switch, since its deploy needs its vote. That raises Rejected after
-        `SWITCH_S`.
+        A voter with a new release waits for the cluster to switch to it, and raises Rejected after `SWITCH_S`.
         """
         if self._awaits_switch:
             await self._await_switch()
@@ -185,7 +184,7 @@ class Dispatcher:
             await self.running()  # a fetch ends the incarnation, and the next one loads the state
 
     async def with_state[T](self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Call `ask` after `await_state`. Call it again if a call of another release takes the state meanwhile."""
+        """Call `ask` after `await_state`. Repeat both if `ask` fails because a deploy has taken the state away."""
         while True:
             await self.await_state()
             try:
@@ -198,7 +197,7 @@ class Dispatcher:
 
     @property
     def _awaits_switch(self) -> bool:
-        """True at a voter that only votes. For a release that has been replaced, no switch will come."""
+        """True at a voter that has no state until the cluster switches to its release, which is still to come."""
         return self.attached is not None and self.attached.readiness.other_release is not None and not self.was_in_force
 
     async def _await_switch(self) -> None:
@@ -213,7 +212,7 @@ class Dispatcher:
     async def await_quorum(self) -> None:
         """Return once this incarnation can reach a quorum, or has ended."""
         if self.is_cut_off:
-            async with self._awaiting_quorum:  # thousands of calls may wait, and a turn wakes only the first
+            async with self._awaiting_quorum:  # thousands of calls may wait, so let each turn wake only one
                 while self.is_cut_off:
                     await self.driver.next_change.park()
 
@@ -236,7 +235,7 @@ class Dispatcher:
         return self.driver.membership.roster.diameter_us + 1_000
 
     def lease_group(self, keys: Sequence[bytes], *, writes: bool) -> int:
-        """Return a number that is equal for commands which leases treat alike. Any thread may ask.
+        """Return a number that is equal for commands which read leases treat alike. Any thread may call this.
 
         For a write, the number identifies the leaseholders of the keys. For a read, the number is 1 if this replica
         holds the lease of all the keys, and none of them is being written. That may change before the next turn, so the
@@ -257,13 +256,13 @@ class Dispatcher:
         return self.driver.capabilities.differing
 
     def submit(self, waiter: Waiter, connection_id: int, packed: bytes, count: int, deadline_us: int) -> None:
-        """See `submission.Submit`. Returns at once; the waiter is called later, or now when the replica has closed."""
+        """Queue a `Submit`, and return at once. The waiter is called later, or now if the replica has closed."""
         self.driver.put(Submit(waiter, connection_id, packed, count, deadline_us))
 
     def coalesce(self, waiter: Waiter, packed: bytes) -> int:
         """Submit one command together with those of other clients.
 
-        Return the connection id that they share, or 0 if the caller must submit the command alone.
+        Return the connection id of the shared submission, or 0 if the caller must submit the command alone.
         """
         driver = self.driver
         # Without a majority a command waits long, and its client could not withdraw it from a coalesced submission.
@@ -284,7 +283,7 @@ class Dispatcher:
         deadline_us: int,
         aged: Callable[[int | None], None] = lambda age_ms: None,
     ) -> None:
-        """See `submission.StaleRead`. Otherwise as `submit`."""
+        """As `submit`, for a `StaleRead`."""
         self.driver.put(StaleRead(waiter, connection_id, packed, count, deadline_us, aged))
 
     def cancel(self, waiter: Waiter) -> None:
@@ -296,16 +295,16 @@ class Dispatcher:
         self.driver.post(Cancel(waiter, may_listen=True))
 
     def failed(self, error: Rejected | Unknown, count: int) -> None:
-        """Count commands whose client gets this error in the place of a result."""
+        """Count, in the metrics, commands whose client gets this error."""
         if self.attached is not None:
             self.attached.metrics.failed[error.reason if isinstance(error, Rejected) else UNKNOWN] += count
 
     async def carry(self, stream: trio.abc.Stream, endpoint: Endpoint, rest: bytes = b"") -> str:
-        """Move the bytes of a client's connection until it ends; see `net/endpoint.py`."""
+        """Read and write a client's connection in the replica's loop, until it ends. See `net/endpoint.py`."""
         return await self.driver.loop.carry(stream, endpoint, rest)
 
     async def ask(self, command: Command, *, stale: bool = False, must_log: bool = False) -> bytes:
-        """Have an opaque command applied, as `Replica.propose` does. The options are those of `ask_packed`."""
+        """Submit an opaque command, and return its result, as `Replica.propose`. For the options, see `ask_packed`."""
         if leave := self.join(command, goes_alone=stale or must_log):
             outcome: Outcome = await trio.lowlevel.wait_task_rescheduled(leave)
             if isinstance(outcome, bytes):
@@ -314,8 +313,8 @@ class Dispatcher:
             if isinstance(outcome, Unknown) or outcome.reason != "closed":
                 self.failed(outcome, 1)
                 raise outcome
-        leave = None  # it refers to this incarnation, whose state must be freed before the next one loads
-        packed = pack_commands(self.secret, (command,))  # also without a turn, since it checks the limits
+        leave = None  # `leave` refers to this incarnation, whose state must be freed before the next one loads
+        packed = pack_commands(self.secret, (command,))  # also for a stale read, since packing checks the limits
         if stale and (reply := await self.read_between_turns(command[0].payload)) is not None:
             return result_of(reply)
         return result_of(await self.ask_packed(packed, stale=stale, must_log=must_log))
@@ -354,15 +353,15 @@ class Dispatcher:
         return driver.coalescer.join(command, self.connection_ids, holders)
 
     def _demand_machine(self) -> None:
-        """Raise Rejected if the cluster has a machine that does not run here. No caller could learn of its refusal."""
+        """Raise Rejected if this replica lacks its cluster's machine: it could not tell if a command was refused."""
         if self.attached is not None and (why := self.attached.missing_machine):
             raise Rejected("closed", why)
 
     async def ask_packed(self, packed: bytes, *, stale: bool = False, must_log: bool = False) -> bytes:
         """Submit one packed command, and wait for its outcome.
 
-        With `stale`, the command only reads this replica's state. For `must_log`, see `Submit`. A command that the last
-        incarnation has not proposed goes to the next one.
+        With `stale`, the command only reads this replica's state. For `must_log`, see `Submit`. A command that an
+        ending incarnation has not proposed is submitted again in the next.
         """
         while True:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -415,7 +414,7 @@ class Dispatcher:
         return [*pack_proposals(self.secret, commands, self._config.limits)]
 
     async def ask_many(self, pieces: list[Piece]) -> list[Outcome]:
-        """Submit opaque commands in one connection, and return the outcome of each. Raises Rejected for all."""
+        """Submit commands under one connection id, and return each outcome. Raises Rejected if none was submitted."""
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._await_incarnation()
         self._demand_machine()
@@ -469,7 +468,7 @@ class Dispatcher:
         return is_between and isinstance(error, Rejected) and error.reason == "closed"
 
     async def _await_incarnation(self) -> None:
-        """Return once there is a driver, which is closed only if it is the last. Raises Rejected."""
+        """Wait out a restart. Afterwards the driver is closed only if the replica has ended. Raises Rejected."""
         if self.attached is None or self.attached.is_closed:
             with trio.move_on_after(self.timeout_s) as scope:
                 await self.running()
@@ -479,7 +478,7 @@ class Dispatcher:
                 raise Rejected("closed", "the replica has shut down")
 
     async def _bootstrapped(self) -> None:
-        """Wait while a new cluster has not switched to the version of its code. Raises Rejected."""
+        """Wait until a new cluster has switched to its machine's `machine_version`. Raises Rejected."""
         driver = self.driver
         with trio.move_on_after(self.timeout_s):
             while not driver.is_closed and driver.rollout is not None and driver.rollout.is_bootstrapping:

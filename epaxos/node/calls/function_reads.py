@@ -1,4 +1,4 @@
-"""Submits the reads whose query is a function. `machines/read_functions.py` says how it reaches the machine."""
+"""Submits the reads whose query is a function. `machines/read_functions.py` says how the function is run."""
 
 from collections.abc import Awaitable
 from functools import partial
@@ -34,7 +34,7 @@ class FunctionReads:
             self._obstacle = _PLAIN_LOG if isinstance(dispatcher.driver.machine, PlainLog) else _INCLUDED
 
     def attach(self, driver: Driver) -> None:
-        """Share the waiting reads with a new incarnation, which takes over those that were not yet proposed."""
+        """Share the waiting reads with a new incarnation, which takes over the reads that were not yet proposed."""
         if driver.hosted is not None:
             driver.hosted.functions = self._waiting
 

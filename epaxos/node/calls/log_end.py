@@ -6,8 +6,8 @@ executed here.
 
 - **A linearizable read of the key**, which the machine does not see. Its reply comes only once every acknowledged write
   of the key has executed here: otherwise a `read` would be stale too. Under EPaxos, a quorum's dependencies ensure
-  that. Under a leader, the read index does. With local reads the lease does, and the search then makes the same demands
-  on clocks as the lease. Writes of other keys do not delay the read.
+  that. Under a leader the read index ensures it, and with local reads the lease, so that the search then trusts the
+  clocks as the lease does. Writes of other keys do not delay the read.
 - **A freshness read**, which is used for all keys, and as a fallback if the read of one key is not answered. Every
   protocol must answer it with a *point*: a place in the execution order that is after each write that any replica had
   decided (duty 6 of `protocols/interface.py`). A write is decided before it is acknowledged, and before any consumer
@@ -76,7 +76,7 @@ class LogEnd:
         return self._cursor
 
     def wake_s(self, now_us: int) -> float | None:
-        """Return the trio time of the next `look` if no turn comes before, or None if the reader has waited too long.
+        """Return the trio time at which to call `look` again if no turn comes first, or None after the timeout.
 
         The search waits first for a quorum, and then for the disk. The timeout of each wait counts from the first call
         of this method in that wait, since the consumer may have been busy with its entries for much longer.

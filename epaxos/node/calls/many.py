@@ -21,16 +21,16 @@ from epaxos.node.calls.retries import Attempts, Retries
 from epaxos.runtime.nursery import bare_nursery
 
 PARTS: Final = 4
-"""A part takes at most this share of the pending limits, so that other callers still find room."""
+"""A part takes at most `1 / PARTS` of the limits on pending commands, so that other callers still find room."""
 SESSIONS_MAX: Final = 32
 """The most sessions for parts with `retry_s`. While all are in use, further parts gather in groups that share one."""
 _OF_ONE_COMMAND: Final = ("too_large", "malformed")
-"""The reasons of Rejected that say nothing about the commands that follow."""
+"""The reasons for Rejected that concern only one command, so that the rest of the list is still sent."""
 _KEY_AND_PAYLOAD: Final = attrgetter("key", "payload")
 
 
 class ManyProposals:
-    """Proposes the lists of one replica handle."""
+    """Runs the calls of `propose_many` for one replica handle."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
@@ -39,7 +39,7 @@ class ManyProposals:
         self._part_bytes = limits.pending_bytes // PARTS
         self._retried_commands = min(self._part_commands, WINDOW)
         self._pool: list[_OrderedRetries] = []
-        """Grows with the number of concurrent calls that have `retry_s`."""
+        """One session for each concurrent call with `retry_s`, up to `SESSIONS_MAX`."""
         self._idle: list[_OrderedRetries] = []
         self._abandoned = AbandonedSessions(dispatcher)
         self._free = trio.Semaphore(SESSIONS_MAX)
@@ -52,7 +52,7 @@ class ManyProposals:
     async def propose(self, commands: list[Command], retry_s: float | None) -> list[bytes]:
         """Return the results. Raises Incomplete.
 
-        Nothing is sent after a part that has failed, since a later command must not overtake one with the same key.
+        Nothing is sent after a part that has failed, since a later command must not overtake a failed write.
         """
         outcomes: list[Outcome] = []
         most = self._part_commands if retry_s is None else self._retried_commands
@@ -71,7 +71,7 @@ class ManyProposals:
         return results  # type: ignore[return-value]  # all are bytes
 
     async def close(self) -> None:
-        """End the sessions. They close side by side, since each may wait in vain for a quorum."""
+        """End the sessions concurrently, since each may wait in vain for a quorum."""
         self._is_closed = True
         if self._pool:
             async with bare_nursery() as nursery:
@@ -79,7 +79,7 @@ class ManyProposals:
                     nursery.start_soon(retries.close)
 
     async def _retry(self, part: list[Command], retry_s: float) -> list[Outcome]:
-        """Return the outcome of each command. Each takes effect at most once, and none before an earlier one."""
+        """Return the outcome of each command. Each takes effect at most once, and never before an earlier command."""
         if self._is_closed:
             return [Rejected("closed", "the replica is shutting down")] * len(part)
         attempts = Attempts(self._dispatcher, retry_s, trio.current_time())
@@ -98,7 +98,7 @@ class ManyProposals:
         return [error if each is None else each for each in outcomes]
 
     def _join(self, part: list[Command]) -> tuple[_Group, range]:
-        """Return the group of a part, and the part's places in it."""
+        """Add a part to a group. Return the group, and the indexes of the part's commands in it."""
         group = self._gathering
         size_bytes = _size_of(part)
         has_room = len(group.commands) + len(part) <= self._retried_commands
@@ -142,7 +142,7 @@ def _are_results(outcomes: Sequence[bytes | EpaxosError]) -> bool:
 
 
 def _ends_list(outcome: Outcome | None) -> bool:
-    """True unless a command has executed, or has a fault of its own."""
+    """True if the commands after this outcome must not be sent: all but a result or a fault of this one command."""
     if isinstance(outcome, Rejected):
         return outcome.reason not in _OF_ONE_COMMAND
     return not isinstance(outcome, bytes | Applied)
@@ -162,26 +162,26 @@ def _parts(commands: list[Command], most: int, most_bytes: int) -> Iterator[list
 
 
 class _Group:
-    """The parts of several calls, which go through one session as one list.
+    """The parts of several calls, which are sent through one session as one list.
 
-    The oldest call *leads*: it sends the commands of all. Once it returns, the next call goes on with the same numbers.
+    The oldest call *leads*: it sends the commands of every call. When it returns, the next call takes over.
     """
 
     def __init__(self) -> None:
         self.commands: list[Command] = []
         self.outcomes: list[Outcome | None] = []
-        """An outcome is None while no copy of its command can take effect."""
+        """The outcome of each command, or None while no copy of the command can take effect."""
         self.places: dict[int, None] = {}
-        """The places of the commands that have the session's next numbers, as an ordered set."""
+        """The indexes of the unfinished commands, as an ordered set. They get the session's next numbers."""
         self.has_copies = False
-        """True if a copy of one of those commands may take effect. The numbers must then stay with their commands."""
+        """True if a copy of an unfinished command may take effect. No command may then change its number."""
         self.size_bytes = 0
         self.calls = 0
         self.leading = trio.Lock()
         self.retries: _OrderedRetries | None = None
 
     def join(self, part: list[Command], size_bytes: int) -> range:
-        """Add the part of a call, and return its places."""
+        """Add the part of a call, and return the indexes of its commands."""
         own = range(len(self.commands), len(self.commands) + len(part))
         self.commands += part
         self.outcomes += [None] * len(part)
@@ -191,11 +191,11 @@ class _Group:
         return own
 
     def is_settled(self, own: range) -> bool:
-        """True if the commands at these places need no further attempt."""
+        """True if the commands at these indexes need no further attempt."""
         return self.places.keys().isdisjoint(own)
 
     def leave(self, own: range) -> list[Outcome | None]:
-        """End a call, and return its outcomes. Its unsent commands are withdrawn, unless others need their numbers."""
+        """End a call, and return its outcomes. Its unsent commands are withdrawn, unless that would shift numbers."""
         self.calls -= 1
         for at in [at for at in own if self.outcomes[at] is None]:
             if self.has_copies and self.calls:
@@ -205,7 +205,7 @@ class _Group:
         return self.outcomes[own.start : own.stop]
 
     def set(self, places: Iterable[int], outcomes: Iterable[Outcome | None]) -> None:
-        """Set the outcomes of the commands that were sent. The first ones give up their places if they are final."""
+        """Record the outcomes of sent commands. Up to the first that needs a retry, the commands are finished."""
         is_final = True
         self.has_copies = False
         for at, outcome in zip(places, outcomes, strict=True):
@@ -221,7 +221,7 @@ def _under_way() -> Unknown:
 
 
 class _OrderedRetries(Retries):
-    """Retries groups in a FIFO session. In any other, the retry of a command could follow a later one with its key."""
+    """Retries groups in a FIFO session. Without FIFO, a retried command could execute after a later command."""
 
     is_fifo = True
 
@@ -233,7 +233,7 @@ class _OrderedRetries(Retries):
         """The last number of the session that is known to have executed."""
 
     async def attempt(self, group: _Group, own: range) -> None:
-        """Send the commands of a group, until those at `own` have final outcomes. Raises what holds them up."""
+        """Send a group's commands until those at `own` are finished. Raises the error that holds them up."""
         while not group.is_settled(own):
             self._dispatcher.demand_quorum()
             session = self._session or await self._next_session()
@@ -278,7 +278,7 @@ class _OrderedRetries(Retries):
         return [stamped(each, Stamp(session.id, number, self._executed, True)) for number, each in numbered]
 
     def _reject_unfit(self, group: _Group, places: list[int], pieces: list[Piece]) -> bool:
-        """Take the commands that fit no batch out of a group, and return whether it had any.
+        """Remove the commands that are too large for a batch from a group. Return True if there were any.
 
         That happens before the group's first copy is sent, so the later commands can still get other numbers.
         """
@@ -292,7 +292,7 @@ class _OrderedRetries(Retries):
         return len(group.places) < len(places)
 
     def _pass(self, error: Outcome, group: _Group) -> None:
-        """Get past the error of a group's first command, or raise it."""
+        """Raise the error of a group's first unfinished command, unless a new session overcomes it."""
         assert not isinstance(error, bytes), "a command with a result holds up no other"
         if group.has_copies or not (isinstance(error, Rejected) and error.reason == "session_closed"):
             raise error

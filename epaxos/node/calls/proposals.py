@@ -14,11 +14,11 @@ from epaxos.node.config.limits import LimitsConfig
 from epaxos.packing import pack_commands
 
 Piece = tuple[bytes | Rejected, int]
-"""Packed commands that fit a batch, or the error of one command that does not, with the number of commands."""
+"""Packed commands that fit one batch, and their count. For a command that fits no batch: its error, and 1."""
 
 
 class Proposal:
-    """Collects the outcomes of one `SubmitSingly`, as its `Waiter`. One task waits until it has them all."""
+    """The `Waiter` of one submission. It collects the outcomes, and wakes one task once all are known."""
 
     __slots__ = ("_failed", "left", "outcomes", "task")
 
@@ -33,14 +33,12 @@ class Proposal:
         """The task that is suspended in `wait`, if any."""
 
     def reply(self, first: int, count: int, data: Outcome) -> None:
-        """See `submission.Waiter`."""
         self.outcomes[first] = data
         self.left -= 1
         if not self.left and self.task is not None:
             trio.lowlevel.reschedule(self.task)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`."""
         self._failed(error, count)
         for number in range(first, first + count):
             self.reply(number, 1, error)
@@ -59,7 +57,7 @@ class Proposal:
 
 
 def pack_proposals(secret: bytes, commands: Sequence[Command], limits: LimitsConfig) -> Iterator[Piece]:
-    """Pack commands into pieces."""
+    """Pack commands into pieces that each fit one batch."""
     for at in range(0, len(commands), limits.batch_commands):
         some = commands[at : at + limits.batch_commands]
         packed: bytes | Rejected

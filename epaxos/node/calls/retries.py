@@ -1,5 +1,4 @@
-"""Proposes a command in a session, and retries it until it has an outcome or times out. It takes effect at most
-once."""
+"""Retries a command in a session, so that it takes effect at most once, until it has an outcome or times out."""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -31,30 +30,30 @@ PAUSE_S: Final = 0.05
 CLOSE_S: Final = 1.0
 """The longest wait for the end of the session. A session that cannot be ended in this time stays open."""
 SWEEP_FROM: Final = 500
-"""Opening a session also ends the sessions that earlier runs left behind, once this many sessions are open, or half of
-`limits.sessions`. Each leftover session costs memory for its last results, and time at every start and snapshot."""
+"""From this many open sessions on, or half of `limits.sessions`, a new session also ends the sessions that earlier runs
+of the program left open. Each of those costs memory, and time at every start and snapshot."""
 SWEEP_S: Final = 1.0
 """The least time between two searches for the sessions of earlier runs. Each search reads the whole table."""
 
 
 class NoEffect(Exception):
-    """No copy of a write has had an effect, and none will."""
+    """No attempt at a write has taken effect, and none will."""
 
 
 class Stalled(Rejected):
-    """A rejection that may last long. Thousands of calls may get it, so they await `ended` before they try again."""
+    """A rejection whose cause may last long. Callers await `ended` before they retry, since thousands may poll."""
 
     ended: Callable[[], Awaitable[None]]
 
 
 def check_seconds(name: str, value: object) -> None:
-    """Raise ValueError unless an argument is a time above 0."""
+    """Raise ValueError unless the argument `name` is a number of seconds above 0."""
     if not (isinstance(value, (int, float)) and value > 0):
         raise ValueError(f"{name} is a number of seconds above 0, not {value!r}")
 
 
 class Attempts:
-    """The attempts at one command."""
+    """Repeats the attempts at one command, and remembers whether any of them may have taken effect."""
 
     def __init__(self, dispatcher: Dispatcher, timeout_s: float, began_s: float) -> None:
         self._dispatcher = dispatcher
@@ -66,7 +65,7 @@ class Attempts:
         """True while the command waits for a number or a session that other calls use."""
 
     async def make[T](self, ask: Callable[[], Awaitable[T]], *, has_effect: bool = False) -> T:
-        """Ask until there is a result, or an error that will not pass."""
+        """Call `ask` until it returns, or raises an error that is not transient."""
         while True:
             before = self.may_have_applied
             self.may_have_applied |= has_effect
@@ -91,7 +90,7 @@ class Attempts:
                 await self._dispatcher.await_quorum()
 
     def timed_out(self) -> Rejected | Unknown:
-        """Return the outcome of a command whose time is over."""
+        """Return the error to raise for a command that has timed out."""
         cause = self.last if isinstance(self.last, Rejected) else "is a majority up? See `epaxos status`"
         if self.is_queued and not self._dispatcher.is_cut_off:
             cause = "it has waited behind other calls: make fewer at once, or allow more time"
@@ -100,7 +99,7 @@ class Attempts:
 
 
 class _Opening(NamedTuple):
-    """One attempt to open a session. Each attempt has a new name: a second opening would reset the first's numbers."""
+    """One attempt to open a session. Each has a new id, since opening an id twice would reset its numbers."""
 
     id: SessionId
     proposal: Proposal
@@ -127,15 +126,14 @@ class Retries:
         self._opening: _Opening | None = None
         """The attempt to open the session, until a call has taken its outcome."""
         self._turn = trio.Lock()
-        """Held by the oldest call that waits for the session. So the calls go on in the order in which they came."""
+        """Held by the oldest call that waits for the session, so that calls continue in their order of arrival."""
         self._swept_s = -math.inf
         self._window = trio.Semaphore(WINDOW)
-        """Counts the free numbers of the session's window. While none is free, writes wait in the order of their
-        calls."""
+        """Counts the free numbers in the session's window. While none is free, writes queue in order of arrival."""
         self._is_closed = False
 
     async def read[T](self, ask: Callable[[], Awaitable[T]], timeout_s: float) -> T:
-        """Return the first reply to a command without an effect. Raises Rejected."""
+        """Retry a command that has no effect, and return its first reply. Raises Rejected."""
         attempts = Attempts(self._dispatcher, timeout_s, trio.current_time())
         with trio.move_on_at(attempts.deadline_s):
             return await attempts.make(ask)
@@ -144,8 +142,8 @@ class Retries:
     async def propose(self, command: Command, timeout_s: float) -> bytes:
         """As `write`, for an opaque command that is the same in every attempt.
 
-        A cancel scope costs almost as much as a whole command. So the first attempt runs without one if the session is
-        open, and the engine will answer long before `timeout_s`. If that attempt fails, `_write` goes on under the same
+        A cancel scope costs almost as much as a whole command. So the first attempt has no scope if the session is open
+        and the engine's own deadline is long before `timeout_s`. If that attempt fails, `_write` goes on under the same
         number. Thousands of calls may wait for a number, so each keeps few objects for the garbage collector to visit.
         """
         dispatcher = self._dispatcher
@@ -174,7 +172,7 @@ class Retries:
                 if isinstance(outcome, bytes):
                     return result_of(outcome)
                 dispatcher.failed(outcome, 1)
-                del leave  # it refers to this incarnation, whose state must be freed before the next one loads
+                del leave  # `leave` refers to this incarnation, whose state a restart must be able to free
             attempts = Attempts(dispatcher, timeout_s, began_s)
             attempts.may_have_applied = isinstance(outcome, Unknown)
             taken = session, number
@@ -189,8 +187,7 @@ class Retries:
         return self._dispatcher.ask(session.stamp(command, number))
 
     def write(self, propose: _Propose, timeout_s: float, admit: _Admit = None) -> Awaitable[bytes]:
-        """Send a command by calling `propose` with a session and a number, and return the reply. Raises Rejected or
-        Unknown.
+        """Call `propose` with a session and a number, and return its reply. Raises Rejected or Unknown.
 
         `admit` is awaited before the first attempt, and may reject the command. If `propose` raises NoEffect, the
         command starts over under a new number.
@@ -232,7 +229,7 @@ class Retries:
         return session, session.numbers.take()
 
     async def _open(self) -> BareSession:
-        """Return the session once it is open. If this call gives up, the next one waits for the same attempt.
+        """Return the session once it is open. If this call times out, the next call waits for the same opening.
 
         Say that calls have queued up during an outage. The oldest call starts to open the session just before it times
         out. If that timeout cancelled the opening, the next call would start another opening, and time out too. Each
@@ -241,7 +238,7 @@ class Retries:
         retried_in = None
         async with self._turn:
             while not self._is_closed:
-                await self._abandoned.end_if_many()  # also after a success, since earlier Barriers may have failed
+                await self._abandoned.end_if_many()  # even with an open session: earlier Barriers may have failed
                 if self._session is not None:
                     return self._session
                 if self._opening is not None and self._opening.error:
@@ -254,7 +251,7 @@ class Retries:
             raise Rejected("closed", "the replica is shutting down")
 
     def _drop(self, opening: _Opening) -> None:
-        """Forget an attempt that has its outcome. If that is Unknown, its session may yet open."""
+        """Forget a finished opening. If its outcome is Unknown, the session may yet open, so it counts as abandoned."""
         self._opening = None
         if isinstance(opening.error, Unknown):
             self._abandoned.add(BareSession(self._dispatcher, opening.id), 0)
@@ -270,10 +267,10 @@ class Retries:
         return _Opening(id_, await dispatcher.send_packed(pack_open(dispatcher.secret, id_, fifo=self.is_fifo)))
 
     async def _finish_opening(self, opening: _Opening, retried_in: int | None) -> int | None:
-        """Take the outcome of an attempt. Raises its error, unless the incarnation may only have been ending.
+        """Wait for the outcome of an opening. Raise its error, unless a restart may have caused the error.
 
-        In that case, return the incarnation that gets another attempt. `retried_in` is the last such incarnation. Each
-        gets only one: a replica that runs on without a vote also rejects with "closed", and would do so without end.
+        In that case, return the incarnation in which to try again. `retried_in` is the previous return value. Each
+        incarnation gets one retry, since a replica that has lost its vote rejects with "closed" for ever.
         """
         await opening.proposal.wait()
         self._drop(opening)
@@ -312,7 +309,7 @@ class Retries:
             self._window.release()
 
     async def close(self) -> None:
-        """End the sessions, if a quorum answers soon. A write that is still under way opens no other."""
+        """End the sessions, if a quorum answers within `CLOSE_S`. No later write opens a session."""
         self._is_closed = True
         with trio.move_on_after(CLOSE_S):
             async with bare_nursery() as nursery:

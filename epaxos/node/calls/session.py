@@ -1,4 +1,4 @@
-"""Exactly once across a crash of a program that embeds a replica. Within one run, `retry_s` is enough.
+"""The sessions of `Replica.session`, which give exactly-once commands even across a crash of the program.
 
 The program persists the name of its session and the number of a command. Its next run retries with both, at any
 replica.
@@ -44,13 +44,12 @@ CLOSED_RETRIES: Final = 10
 """At a replica that has stopped, this many retries of a number raise Unknown. Later ones raise Rejected, so that a
 loop with `except Unknown: continue` ends."""
 _LASTING: Final = ("session_closed", "out_of_order", "malformed", "too_large")
-"""The reasons of a rejection that no retry overcomes. They are never turned into Unknown, since the program would
-retry for ever."""
+"""The reasons for Rejected that no retry overcomes. They never become Unknown, or the program would retry for ever."""
 _DOUBT: Final = "an earlier attempt may have taken effect, and this one was rejected"
 
 
 class Opener(Interface):
-    """What opens and ends sessions."""
+    """The part of `Dispatcher` that opens and ends sessions."""
 
     @property
     def secret(self) -> bytes:
@@ -77,7 +76,7 @@ class Submitter(Opener, Interface):
         """See `Sessions.pin`."""
 
     async def await_state(self) -> None:
-        """Wait for the fetch of a replica that has no state."""
+        """Wait until the replica has a state, which it may first have to fetch."""
 
     async def ask(self, command: Command, *, must_log: bool = False) -> bytes:
         """Have a command applied; return its result. For `must_log`, see `Submit`."""
@@ -97,12 +96,12 @@ class Session:
         """True if another program has used the session."""
         self._inherited: float = math.inf if resumes else 0
         """The highest number that an earlier program may have proposed. After a resume it is infinite, until a command
-        has executed here and so has shown how far that program had come."""
+        has executed here and so has bounded that program's numbers."""
         self._closed_retries = Counter[int]()
         """For each number, how many of its retries a stopped replica has rejected. See `CLOSED_RETRIES`."""
         self._awaits_receipt = False
-        """True if a number that a call passed as `number` stays open until `give_up`. Under asyncio, a task can be
-        cancelled while the result is on its way from the replica's thread, and its retry still needs that result."""
+        """True if a number stays open after its result, until `give_up`. Under asyncio, a task can be cancelled while
+        the result is on its way from the replica's thread, and its retry still needs that result."""
 
     def take(self) -> int:
         """Return the number of the next command, for `propose`. Raises Rejected("busy") if too many are under way."""
@@ -154,7 +153,7 @@ class Session:
         try:
             return await self._attempt(command, number, use)
         finally:
-            # A program that names its old numbers calls `take` only for new commands, which need unused numbers.
+            # A program that passes its old numbers calls `take` only for new commands, which need unused numbers.
             if not is_taken:
                 self._skip_executed()
 
@@ -211,7 +210,7 @@ class Session:
         self._window.skip(self._dispatcher.last_executed(self._id))
 
     def _make_room(self, number: int) -> None:
-        """Release the oldest open numbers, until `number` fits the window. Raises Rejected("busy") if one is needed.
+        """Release the oldest numbers until `number` fits the window. Raises Rejected("busy") if one is still in use.
 
         The program may have abandoned those numbers. If it does retry one, the command still takes effect once.
         """
@@ -237,9 +236,9 @@ def _in_doubt(error: Rejected) -> Rejected:
 
 
 def outcome_of_rejected(session: Session, number: int, error: Rejected) -> Rejected | Unknown:
-    """Return the error to raise for a rejected call. Any thread may ask.
+    """Return the error to raise for a rejected call. Any thread may call this.
 
-    A plain Rejected promises that the command has no effect, which is untrue if an earlier attempt may have one.
+    A plain Rejected promises that the command has no effect, which is untrue if an earlier attempt may take effect.
     """
     is_in_doubt = number <= session._inherited or session._window.may_have_applied(number)
     if not is_in_doubt or error.may_have_applied:
@@ -285,7 +284,7 @@ class SessionBlock:
 
 
 async def begin_session(dispatcher: Opener, *, fifo: bool = False, tag: int = 0, is_wide: bool = False) -> SessionId:
-    """Open a new session, and return its name. `tag` is that of a restricted user."""
+    """Open a new session, and return its id. `tag` marks the sessions of a restricted user."""
     id_ = dispatcher.new_session().with_tag(tag)
     if is_wide:
         id_ = id_.as_wide()
@@ -294,7 +293,7 @@ async def begin_session(dispatcher: Opener, *, fifo: bool = False, tag: int = 0,
 
 
 async def close_session(dispatcher: Opener, id_: SessionId) -> None:
-    """End the session. If this is interrupted, the session ends once it has been idle for long."""
+    """End the session. If that fails, the session expires later."""
     try:
         await dispatcher.ask_packed(pack_end([Ended(id_, None)]))
     except EpaxosError:

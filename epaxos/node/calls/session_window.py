@@ -1,6 +1,6 @@
-"""Tracks the command numbers of a program's session, and the state of the calls under each number. Pure.
+"""Tracks the command numbers of a `Session`, and the calls that were made with each number.
 
-Unlike the callers of `stamps.Numbers`, a program may abandon a number, or name one that it has not taken.
+`stamps.Numbers` would not do, since a program may abandon a number, or pass a number that it has not taken.
 """
 
 from collections import defaultdict
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Use:
-    """The calls with one number."""
+    """What is known of the calls with one number."""
 
     calls: int = 0
     """How many calls are under way."""
@@ -23,7 +23,7 @@ class Use:
 
 
 class Window:
-    """The numbers above the low watermark."""
+    """The numbers of a session that are still open. All numbers up to `low_watermark` are closed."""
 
     def __init__(self, last: int) -> None:
         self.last = last
@@ -45,7 +45,7 @@ class Window:
         self.skipped = max(self.skipped, number)
 
     def use(self, number: int) -> Use:
-        """Return the calls with a number.
+        """Return the record of the calls with this number.
 
         Calls with a number up to the low watermark are forgotten. Such a number counts as used by one unknown command
         that may have taken effect.

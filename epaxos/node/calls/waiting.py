@@ -86,14 +86,14 @@ async def first_true[R](read: Callable[[bool], Awaitable[R]], waiting: Waiting, 
 
 
 def waiting_here(running: Running) -> AbstractAsyncContextManager[Wait]:
-    """The `Waiting` of a replica in this process."""
+    """Return the `Waiting` for a replica in this process."""
     return nullcontext(partial(await_change, running))
 
 
 async def await_change(running: Running, seen: bytes) -> bytes:
     """Wait until this replica's state may differ from the mark `seen`, at most for `WAIT_S`. Return the new mark.
 
-    A mark stands for a state. It holds the cursor of the log and the number of reads that have asked for the time.
+    A mark identifies a state. It holds the cursor of the log, and the number of reads that have used the clock.
     """
     began_s = trio.current_time()
     mark = seen
@@ -105,7 +105,7 @@ async def await_change(running: Running, seen: bytes) -> bytes:
             mark = b" ".join(now)
             if now[0] != cursor:
                 break
-            if now[1] != timed_reads or driver.readiness.other_release is not None:  # then a peer has the state
+            if now[1] != timed_reads or driver.readiness.other_release is not None:  # a peer has the state
                 scope.deadline = began_s + POLL_S
             # Wake at the next change, and do not wait for the disk: a stale read sees a command before its applied
             # record is durable.

@@ -1,1 +1,1 @@
-"""What a running replica knows of its own condition: its readiness, its status, its memory and its disk."""
+"""Watches a running replica: its readiness, its status, its memory and its disk."""

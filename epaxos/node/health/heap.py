@@ -28,7 +28,7 @@ SPARE_BYTES: Final = 1 << 25
 SPARE_SHARE: Final = 1 / 16
 """In a small process, `Malloc.trim` leaves at most this share of the resident memory free and unreturned."""
 STACKS_BYTES: Final = 1 << 25
-"""The stacks of four threads. Those that start after the first trim look like returned pages, but hold no data."""
+"""The size of four thread stacks. The stack of a thread that starts after the first trim looks like returned pages."""
 COLLECTED_BLOCKS_MAX: Final = 1_000_000
 """`Pools.release` does nothing in a process with more objects than this: a collection would stop it for too long."""
 _M_TRIM_THRESHOLD = -1
@@ -47,7 +47,7 @@ class Sizes(NamedTuple):
 
 
 def sizes() -> Sizes:
-    """Return the current memory sizes of this process. It takes a few microseconds. Raises OSError."""
+    """Return the current memory sizes of this process. This takes a few microseconds. Raises OSError."""
     fd = os.open(_STATM, os.O_RDONLY)
     try:
         mapped, resident, shared, _, _, data, _ = map(int, os.read(fd, 256).split())
@@ -196,7 +196,7 @@ MALLOC: Final = Malloc()
 
 
 class Pools:
-    """Python's allocator of small objects. It returns an arena of 1 MiB only when the last object in it is gone.
+    """Python's allocator of small objects. It frees an arena of 1 MiB only when the arena's last object is gone.
 
     The interpreter keeps a few thousand dead tuples, lists and dictionaries for reuse. After a burst these are
     scattered over all arenas, and only a full collection frees them.
@@ -221,8 +221,8 @@ class Pools:
 class FreedMemory:
     """Estimates the resident memory that is free for new objects.
 
-    Deleting scattered small values returns hardly a page to the kernel. glibc says how much it has free. Python's
-    allocator says only how many blocks are in use, so the mean size of a block is measured whenever its pools are full.
+    Deleting scattered small values returns hardly a page to the kernel. glibc reports its free bytes, but Python's
+    allocator reports only its used blocks. So the mean size of a block is measured whenever Python's pools are full.
     """
 
     def __init__(self) -> None:

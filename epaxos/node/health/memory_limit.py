@@ -4,8 +4,8 @@ The driver calls `MemoryLimit.look` before each turn, and passes changes to the 
 `engine/batching/pressure.py` decides which commands are then refused. Since the call is on the hot path, measurements
 are rate-limited.
 
-A full replica stops the writes of all sites. So it first frees what is not replicated state: it drops cached scripts,
-and then closes the clients that hold most. A subscriber that stops reading is a local fault.
+A replica with full memory stops the writes of all sites. So it first frees what is not replicated state: it drops
+cached scripts, and then closes the connections with the largest buffers, such as a subscriber that has stopped reading.
 """
 
 import time
@@ -25,8 +25,8 @@ DEFAULT_SHARE: Final = 2 / 3
 """The default limit, as a share of the memory that the system allows. The rest is for snapshots, replies and writes in
 flight."""
 CEILING_SHARE: Final = 0.1
-"""Once only this share of the allowed memory is free, writes are refused even if much of the rest could be reused. New
-values may not fit into the gaps."""
+"""Writes are refused once only this share of the allowed memory is free, even if much resident memory is reusable. New
+values may not fit into the gaps between old values."""
 WARNING_SHARE: Final = 0.8
 """The share of the limit at which the pressure becomes `Pressure.LOW`."""
 HYSTERESIS: Final = 0.02
@@ -40,9 +40,9 @@ is skipped."""
 SKIPPED_MAX: Final = 20
 """The most measurements that are skipped in a row."""
 SURVEY_EVERY_S: Final = 1.0
-"""The shortest interval between the expensive measurements: of the system's limits, and *surveys* of freed memory."""
+"""The shortest interval between expensive measurements: reading the system's limits, and `_survey`."""
 SURVEY_SHARE: Final = 0.005
-"""The largest share of the time that surveys may take."""
+"""The largest share of the time that `_survey` may take."""
 CLIENTS_SHARE: Final = 0.05
 """The share of the limit that connections may keep when memory is full, so that a full replica can still serve reads.
 Cached scripts may keep as much."""
@@ -52,19 +52,16 @@ class Clients(Interface):
     """The connections of a replica."""
 
     def held_bytes(self) -> int:
-        """Return the size of their buffers and of their cached scripts."""
+        """Return the size of the connections' buffers and of the cached scripts."""
 
     def closing_bytes(self) -> int:
         """Return the memory that closed connections still hold. It is freed as soon as their tasks have run."""
 
     def drop_scripts(self, keep_bytes: int) -> bool:
-        """Drop cached scripts, until the others take at most `keep_bytes`. Return False if none had to go."""
+        """Drop cached scripts until the rest take at most `keep_bytes`. Return False if none was dropped."""
 
     def shed(self, keep_bytes: int) -> bool:
-        """Close the connections that hold most, until the rest hold at most `keep_bytes`.
-
-        Return False if none was closed.
-        """
+        """Close the largest connections until the rest hold at most `keep_bytes`. Return False if none was closed."""
 
 
 class MemoryLimit:
@@ -79,7 +76,7 @@ class MemoryLimit:
         self.announced_bytes = 0
         """The free memory at the last `look`, rounded so that it seldom changes. 0 without a limit."""
         self._told_bytes = 0
-        """The free memory in the last `inputs`. The next two attributes are of that time too."""
+        """The free memory that the last call of `inputs` reported. The next two attributes record that call too."""
         self._told_limit_bytes = 0
         self._was_full = False
         self._wanted_bytes = 0
@@ -94,19 +91,19 @@ class MemoryLimit:
         self.set_limit(setting_bytes)
 
     def set_limit(self, setting_bytes: int) -> None:
-        """Take `limits.memory_bytes`. The next `look` derives `limit_bytes` from it."""
+        """Set `limits.memory_bytes`. The next `look` derives `limit_bytes` from it."""
         self._setting_bytes = setting_bytes
         self.limit_bytes = self.announced_bytes = 0
         self._is_on = self._has_default or setting_bytes > 0
         self._measure_s = self._limits_s = self._survey_s = 0.0
 
     def want(self, size_bytes: int) -> None:
-        """Let the next `look` measure, and first tidy up unless so much is free. See `Turn.wanted_bytes`."""
+        """Make the next `look` measure, and trim the heap unless `size_bytes` are free. See `Turn.wanted_bytes`."""
         self._wanted_bytes = size_bytes
         self._measure_s = 0.0
 
     def look(self, engine: Engine | None = None) -> bool:
-        """Measure, unless that was done a moment ago. Return True if there are new `inputs`.
+        """Measure the memory, unless that was done a moment ago. Return True if `inputs` has news for the engine.
 
         The replica counts as full while its `engine` awaits a snapshot.
         """
@@ -129,7 +126,7 @@ class MemoryLimit:
         self._awaits_snapshot = engine is not None and engine.awaits_snapshot
         has_news = wanted_bytes > 0 or abs(self._free_bytes - self._told_bytes) >= MEASURED_BYTES
         if steps and now_s < self._limits_s and not (has_news or self.pressure or self._awaits_snapshot):
-            return False  # memory is plentiful, and about as it was
+            return False  # memory is plentiful, and has hardly changed
         return self._judge(now_s, sizes) or has_news
 
     def _judge(self, now_s: float, sizes: heap.Sizes) -> bool:
@@ -159,7 +156,7 @@ class MemoryLimit:
         return True
 
     def _measure(self, wanted_bytes: int) -> heap.Sizes:
-        """Take the resident size. Tidy up first, unless the engine would find `wanted_bytes` free. Raises OSError."""
+        """Measure the resident size. Trim the heap first if it has no room for `wanted_bytes`. Raises OSError."""
         self._take(sizes := heap.sizes())
         if wanted_bytes and wanted_bytes > ROOM_SHARE * self._free_bytes:
             heap.MALLOC.trim()
@@ -168,7 +165,7 @@ class MemoryLimit:
         return sizes
 
     def can_hold(self, size_bytes: int) -> bool:
-        """True if the process can keep `size_bytes` more for a while, and stay below the level of the warning.
+        """True if the process can hold `size_bytes` more for a while, and stay below `WARNING_SHARE` of its limit.
 
         Other processes count too: a state that is larger than the memory may be in a database server on this machine.
         """
@@ -182,7 +179,7 @@ class MemoryLimit:
         return self._resident_bytes + size_bytes <= WARNING_SHARE * limit_bytes
 
     def inputs(self, me: PeerId) -> list[FreeMemory | MemoryFull]:
-        """Return the inputs that tell the engine of the last `look`."""
+        """Return the inputs that give the engine the result of the last `look`."""
         self._told_bytes = self._free_bytes
         inputs: list[FreeMemory | MemoryFull] = [FreeMemory(self._free_bytes)]
         is_full = self.pressure is Pressure.FULL
@@ -195,10 +192,10 @@ class MemoryLimit:
 
     @property
     def _free_bytes(self) -> int:
-        """What the system would give this process.
+        """The memory that the system would still give this process.
 
-        `limits.memory_bytes` does not count, since a full replica must still serve pops. Neither do gaps between small
-        objects, which a long reply or a large table cannot use.
+        `limits.memory_bytes` is ignored, since a full replica must still serve pops. Gaps between small objects do not
+        count as free, since a long reply or a large table cannot use them.
         """
         return max(0, self._allowed_bytes - self._resident_bytes)
 

@@ -1,8 +1,8 @@
 """Tells whether the commands of this replica's own clients complete, for `readiness.py`.
 
-It is not enough that some commands execute here. If the links of CA drop large packets, one large write holds up all
-that CA sends, while the small writes of VA still arrive and execute. Nor does a read show that writes complete: a read
-needs no disk.
+That some commands execute here proves nothing. If the links of CA drop large packets, one large write holds up
+everything that CA sends, while the small writes of VA still arrive and execute. Nor does a read show that writes
+complete: a read needs no disk.
 
 A load balancer sends no clients to a replica that is not ready, so no client's command could show that the fault has
 ended. A stalled replica with nothing to do therefore opens a session, as a test. The opening of a session is logged
@@ -20,18 +20,16 @@ from epaxos.runtime.clock import now_us
 
 
 class OwnCommands:
-    """Counts the seconds in which this replica's commands have waited in vain.
+    """Counts the seconds in which this replica's commands have waited without completing.
 
     It is also the `Waiter` of the sessions that it opens as a test.
     """
 
     def __init__(self, engine: Engine, secret: bytes, submit: Callable[[Submit], None], timeout_s: float) -> None:
         self.undecided_s = 0
-        """The number of seconds in which this replica had undecided writes. The count restarts when a write is decided
-        within the timeout."""
+        """The seconds in which this replica had undecided writes. A write that is decided in time resets it."""
         self.unanswered_s = 0
-        """The number of seconds in which commands of this replica waited for a reply. The count restarts when a command
-        gets its reply within the timeout."""
+        """The seconds in which this replica's commands awaited a reply. A reply that comes in time resets it."""
         self._engine = engine
         self._secret = secret
         self._submit = submit
@@ -73,12 +71,9 @@ class OwnCommands:
         return seconds + 1 if waits or seconds >= self._timeout_s else max(0, seconds - 1)
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`. `observe` resets the counts, as for any command."""
+        """Do nothing: `observe` resets the counts, as for any command."""
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`.
-
-        A refusal that comes at once, as from a learner or a busy replica, ends the stall: no client is left waiting.
-        """
+        """End the stall if the test was refused at once, as by a learner or a busy replica, so no client waits."""
         if isinstance(error, Rejected) and error.reason not in TRANSIENT - {"busy"}:
             self.undecided_s = self.unanswered_s = 0

@@ -53,14 +53,13 @@ class Readiness:
         self.has_executed = False
         """True if a turn has executed commands since the last sample. The driver sets it."""
         self.other_code = ""
-        """Describes the command that this code cannot run, if the replica has no state because of it. The driver sets
-        it."""
+        """Describes the command that this release cannot run, if the replica has no state because of it."""
         self.other_release: OtherCode | None = None
-        """The error about that command, if this replica is a voter that waits for a switch. The driver sets it."""
+        """The error about that command, if this replica is a voter that waits for the switch to its release."""
         self.fetches_in_vain = False
-        """True if that voter cannot go on from the snapshot that it seeks. It then only votes after the fetch too."""
+        """True if that voter fetches a snapshot which it cannot load. After the fetch it still only votes."""
         self.out_of_force: str | None = None
-        """At a voter whose release is not in force: why it is not ready, or an empty text if it sends its calls on."""
+        """At a voter whose release is not in force: why it is not ready, or "" if it forwards its calls. Else None."""
         self._timeout_s = max(config.limits.request_timeout_ms / 1_000, DISK_STALL_S)
         self.own = OwnCommands(engine, config.secret, submit, self._timeout_s)
         self._engine = engine
@@ -123,7 +122,7 @@ class Readiness:
         versions = {each.name: announced[each.id] for each in voters if each.is_linked and each.id in announced}
         if not are_mixed(versions.values(), len(voters)):
             return ""
-        # The oldest format, since newer code can read it too.
+        # Advise a fetch from the voter with the oldest format, since newer code can read that format too.
         return advice_if_mixed(roster.me.name, min(versions, key=versions.__getitem__))
 
     def _changes_epoch(self) -> bool:
@@ -155,7 +154,7 @@ class Readiness:
         return engine.protocol.why_not_ready()
 
     def _lag(self) -> str:
-        """Return how this voter lags behind the others, or an empty text.
+        """Return a text that says how this voter lags behind the other voters, or an empty text.
 
         A slow disk counts only without a leader. Under a leader, no client waits for this replica's disk.
         """

@@ -1,4 +1,4 @@
-"""Finds damage while the replica runs: by a scrub of its disk at a bounded rate, and in every other read.
+"""Finds corrupt records while the replica runs: by a rate-limited scrub of the disk, and in the engine's own reads.
 
 A damaged record goes to the engine, which repairs it (`engine/snapshot/repair.py`). A damaged page of the file cannot
 be repaired, and goes to the findings that `epaxos health` shows.
@@ -27,8 +27,7 @@ BYTES_PER_S: Final = 16 << 20
 FIRST_S: Final = 60
 """The first scrub begins at most this long after the start, since a replica may never run for a whole interval."""
 OVERDUE_S_MIN: Final = 3600
-"""A running scrub is overdue once the next scrub is due, and it has run for at least this long. A scrub can become
-overdue if the log grows faster than the scrub reads."""
+"""A scrub is reported as overdue after `limits.scrub_ms`, but no sooner than this. The log may outgrow the scrub."""
 PAUSE_S: Final = 0.01
 """The shortest pause between two steps of a scrub."""
 
@@ -36,14 +35,13 @@ Post = Callable[[Damaged | Scrubbed], None]
 
 
 class WatchedLog:
-    """The engine's `LogView`. It reports each damaged record that a read meets, whatever the reader does about it."""
+    """The engine's `LogView`. It reports each corrupt record that a read meets, even if the reader hides the error."""
 
     def __init__(self, log: LogView, post: Post) -> None:
         self._log = log
         self._post = post
 
     def get(self, key: bytes) -> bytes | None:
-        """As `LogView.get`."""
         try:
             return self._log.get(key)
         except SpoiledRecord as error:
@@ -51,7 +49,6 @@ class WatchedLog:
             raise
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `LogView.scan`."""
         try:
             yield from self._log.scan(first, last)
         except SpoiledRecord as error:

@@ -21,8 +21,8 @@ def status_of(driver: Driver) -> dict[str, Any]:
     why_not = driver.readiness.why_not()
     members = driver.membership.describe()
     checkpoints = {**driver.engine.snapshots.status(), "pause_us_max": driver.metrics.pause_us_max}
-    # A read replica may be meant to have no machine, so it reports only that its snapshots fail. A voter reports the
-    # missing machine as a defect, and need not also report the failed snapshots that follow from it.
+    # A voter reports a missing machine as a defect, so it omits the failed snapshots that follow from it. A read
+    # replica may be meant to have no machine, so it reports only the failed snapshots.
     if missing := driver.membership.is_voter and driver.missing_machine:
         checkpoints["snapshot_failure"] = ""
     return {

@@ -1,1 +1,1 @@
-"""What answers on the client port, whichever machine the replica runs."""
+"""Helpers for the client port that do not depend on the state machine: admin commands, draining and limits."""

@@ -16,7 +16,7 @@ OK: Final = b"+OK\r\n"
 
 
 class Jobs(Interface):
-    """The methods of `membership.changes.Changes` through which remote clients start and follow a change."""
+    """The part of `membership.steps.Changes` through which remote clients start and follow a change."""
 
     def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
         """See `Changes.start`."""
@@ -74,7 +74,7 @@ class AdminCommand(NamedTuple):
     run: Callable[[Request], str | bytes | None]
     """The handler. It returns the reply, or None for OK, and raises EpaxosError for an error reply."""
     changes: bool = False
-    """True if the subcommand needs the admin role, because it changes the cluster, or reads all data."""
+    """True if the subcommand needs the admin role, because it changes the cluster or reads all data."""
 
 
 def _backup(request: Request) -> bytes:

@@ -5,8 +5,7 @@ gives up and runs it again at VA. Two of three replicas would then be blocked, s
 opens a second connection, on which another thread tells it for how long the read has run. The client then keeps waiting
 for the read (`Route._abandon`).
 
-A read that holds the interpreter's lock stops the other thread too. The client then tries one more replica, but never a
-third.
+A read that holds the GIL stops the other thread too. The client then tries one more replica, but never a third.
 """
 
 import socket
@@ -28,7 +27,7 @@ from epaxos.runtime.long_calls import IN_A_READ, LOOK_S
 
 ACCEPT_S: Final = 0.01
 ANSWER_S: Final = 1.0
-"""The time that a connection has for its handshake and its first command."""
+"""The time that a new connection gets for its TLS handshake and its first command."""
 THREAD: Final = "epaxos-doorman"
 CONNECTIONS_MAX: Final = 64
 """The most connections that are answered at a time. Further connections wait in the port's queue."""
@@ -36,7 +35,7 @@ CONNECTIONS_MAX: Final = 64
 
 @contextmanager
 def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
-    """While the block runs, another thread watches the machine, and answers new connections during a long read."""
+    """Run a thread that answers new connections whenever a read has occupied the machine for `LOOK_S`."""
     machine = driver.hosted
     tls = driver.tls
     ended = threading.Event()

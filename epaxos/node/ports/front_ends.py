@@ -1,4 +1,4 @@
-"""The gateways of one incarnation, as a stop sees them. `node/stop.py` has the rules."""
+"""Lets a stop drain the Redis servers of one incarnation, and hold their blocking pops. See `node/stop.py`."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,10 +14,10 @@ class Pops(Interface):
 
     @property
     def holds_elements(self) -> bool:
-        """True if an element may have been popped that is neither delivered nor pushed back."""
+        """True if an element may have been popped, and is neither delivered to its client nor pushed back."""
 
     def hold_pops(self, is_on: bool) -> None:
-        """Begin no pop from now on, or begin them again."""
+        """Stop beginning pops if `is_on`, else resume."""
 
 
 class _FrontEnd(NamedTuple):
@@ -27,7 +27,7 @@ class _FrontEnd(NamedTuple):
 
 
 class FrontEnds:
-    """The gateways that serve clients. A program may have several ports."""
+    """The Redis servers (`Gateway`) that serve clients now. A program may run several, each on its own port."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         """`changed` is called when a gateway comes or goes."""
@@ -37,12 +37,11 @@ class FrontEnds:
         self._is_holding = False
 
     def __len__(self) -> int:
-        """The number of gateways."""
         return len(self._serving)
 
     @contextmanager
     def serving(self, pops: Pops, stopping: trio.Event) -> Iterator[None]:
-        """Count a gateway while the block lasts. Once `stopping` is set, it must drain its clients and end."""
+        """Register a gateway while the block lasts. Once `stopping` is set, it must drain its clients and end."""
         if self._is_stopping:
             stopping.set()
         pops.hold_pops(self._is_holding)
@@ -57,17 +56,15 @@ class FrontEnds:
 
     @property
     def holds_elements(self) -> bool:
-        """See `Pops`."""
         return any(each.pops.holds_elements for each in self._serving)
 
     def hold_pops(self, is_on: bool) -> None:
-        """See `Pops`."""
         self._is_holding = is_on
         for each in self._serving:
             each.pops.hold_pops(is_on)
 
     async def drain(self) -> None:
-        """Let the gateways answer their clients. Once the replica has stopped, they can neither send nor push back."""
+        """Stop the gateways, and wait until they have answered their clients, which needs a running replica."""
         self._is_stopping = True
         for each in self._serving:
             each.stopping.set()

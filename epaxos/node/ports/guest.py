@@ -8,10 +8,10 @@ from epaxos.node.driver import Driver
 
 
 class Guest:
-    """Runs a server in each incarnation, for the task of the program that waits for it.
+    """Runs a program's server in each incarnation, while a task of the program waits for it.
 
-    The server is a task of the incarnation, so no socket outlives its loop, and no reference its machine. But an error
-    of the server goes to the program's task, and does not end the replica.
+    The server is a task of the incarnation, so it keeps no socket or machine alive after a restart. But an error of the
+    server goes to the program's task, and does not end the replica.
     """
 
     def __init__(self, server: Callable[[Driver], Awaitable[None]]) -> None:
@@ -20,10 +20,10 @@ class Guest:
         self._failure: Exception | None = None
         self._scope = trio.CancelScope()
         self._left: trio.Event | None = None
-        """Set when the server has left the last incarnation in which it was started."""
+        """Set when the server's task in the latest incarnation has ended."""
 
     def start(self, driver: Driver, nursery: trio.Nursery) -> None:
-        """Run the server in the nursery of an incarnation, unless it has ended."""
+        """Run the server in the nursery of an incarnation, unless `end` was called."""
         if not self._ended.is_set():
             self._scope = trio.CancelScope()
             self._left = trio.Event()
@@ -51,7 +51,7 @@ class Guest:
             raise self._failure
 
     async def cancel(self) -> None:
-        """Cancel the server, and wait until it has left, even if the caller is cancelled."""
+        """Cancel the server, and wait until its task has ended, even if the caller is cancelled."""
         self._scope.cancel()
         if self._left is not None:
             with trio.CancelScope(shield=True):

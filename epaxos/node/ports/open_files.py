@@ -1,6 +1,6 @@
 """Fits the process's limit on open files to `limits.connections`, for every port that takes clients.
 
-A replica whose clients have taken all files can accept no link of a peer, and cannot measure its memory.
+If clients took all file descriptors, the replica could neither accept a peer nor measure its memory.
 """
 
 from typing import Final
@@ -15,7 +15,7 @@ from epaxos.runtime import system
 OWN_FILES: Final = 56
 """Open files that are neither links nor clients: standard streams, listeners, the data directory, threads."""
 FILES_A_PEER: Final = 8
-"""Two links, two that take their place, and the attempts to reach each of its addresses."""
+"""The descriptors for one peer: two connections, two that replace them, and a dial to each of its addresses."""
 
 
 def room_for_clients(config: Config, log: Log) -> int:
