@@ -24,9 +24,10 @@ from tests.search.operations.hosts import Host
 from tests.search.operations.world import FILE, World
 from tests.support.world import events, in_a_world, result, told
 
-PAGE: Final = (Path(__file__).parents[3] / "docs" / "how-to" / "close-a-cluster.md").read_text(encoding="utf-8")
+PAGE: Final = (Path(__file__).parents[3] / "docs" / "how-to" / "use-tls.md").read_text(encoding="utf-8")
+STEPS: Final = PAGE.partition("## Close a running cluster")[2]
 KEY: Final = "0123456789abcdef" * 4
-SECRETS, OPTIONAL = (textwrap.dedent(each) for each in re.findall(r"```toml\n(.*?) *```", PAGE, re.DOTALL))
+SECRETS, OPTIONAL = (textwrap.dedent(each) for each in re.findall(r"```toml\n(.*?) *```", STEPS, re.DOTALL))
 SECRETS = SECRETS.replace("KEY", KEY)
 TRUSTED: Final = "trusted_network = true\n"
 ALONE: Final = 'cluster = "test"\n[[replica]]\nname = "CA"\npeer = "127.0.0.1:0"\nclient = "127.0.0.2:0"\n'
