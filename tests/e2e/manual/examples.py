@@ -30,7 +30,7 @@ SMALLER: Final = {
 """Examples that take from ten seconds to an hour -> options that are appended, and override the printed ones."""
 
 NOT_RUN: Final = {
-    r"make |cp bench\.html|\S*python -m (pytest|tests\.)": "it builds, tests or changes the checkout itself",
+    r"make |cp bench\.html|(\w+=\S+ )?\S*python -m (pytest|tests\.)": "it builds, tests or changes the checkout itself",
     "apt-get |pip ": "it installs packages",
     r"python \w+\.py": "the program needs its peers; tests/e2e/test_examples.py runs them together",
     r".*epaxos run office:|SITE=\w+ |curl .*localhost:800": "tests/e2e/test_box_office.py runs the service",
@@ -81,7 +81,7 @@ def _lines(block: str) -> list[str]:
 
 
 def _all() -> Iterator[str]:
-    beside_code = ROOT / "tests/search/soak/README.md", ROOT / "tests/search/scenarios/writing.md"
+    beside_code = ROOT / "tests/README.md", ROOT / "tests/search/scenarios/writing.md"
     for page in (ROOT / "README.md", ROOT / "OLDER-RELEASES.md", *sorted((ROOT / "docs").rglob("*.md")), *beside_code):
         if page.name != "cli.md":  # generated from the help
             yield from of_page(page)

@@ -1,6 +1,6 @@
 """Bugs of EPaxos that only show where several recoveries meet: hunted in the random walks of the model.
 
-B1 and the like are known bugs of epaxos/testing/README.md, S1 and the like are scenarios. Both are what seeds of whole
+B1 and the like are known bugs of tests/mutants/README.md, S1 and the like are scenarios. Both are what seeds of whole
 engines hardly ever reach.
 """
 

@@ -14,7 +14,12 @@ pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "OLDER-RELEASES.md", ROOT / "SECURITY.md", *(ROOT / "docs").rglob("*.md")]
-PAGES += [*ROOT.glob("tests/*/*.md"), *ROOT.glob("epaxos/*/*.md")]
+PAGES += [
+    ROOT / "tests/README.md",
+    *ROOT.glob("tests/*/*.md"),
+    *ROOT.glob("tests/search/*/*.md"),
+    *ROOT.glob("epaxos/*/*.md"),
+]
 OF_THE_READER = {"visits.py", "tickets.py", "counter.py", "relay.py", "payments_1.py", "Job.due", "Order.note"}
 """Names in the programs of users, which examples make up."""
 

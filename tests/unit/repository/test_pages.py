@@ -10,7 +10,7 @@ from tests.e2e.pages import blocks
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCS: Final = ROOT / "docs"
-BESIDE_CODE: Final = (*ROOT.glob("bench/*/*.md"), *ROOT.glob("epaxos/*/*.md"))
+BESIDE_CODE: Final = (*ROOT.glob("epaxos/*/*.md"), *ROOT.glob("tests/*.md"), *ROOT.glob("tests/search/*/*.md"))
 PAGES: Final = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/*/*.md"), *BESIDE_CODE])
 
 _FENCED: Final = re.compile(r"^ *```.*?^ *```$", re.DOTALL | re.MULTILINE)

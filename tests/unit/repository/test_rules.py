@@ -16,9 +16,9 @@ from tests.mutants.by_seeds import MUTANTS
 pytestmark = pytest.mark.thorough
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
-_KIT: Final = (REPOSITORY / "epaxos" / "testing" / "README.md").read_text(encoding="utf-8")
+_MUTANTS: Final = (REPOSITORY / "tests/mutants/README.md").read_text(encoding="utf-8")
 RULES: Final = (REPOSITORY / "docs" / "reference" / "rules.md").read_text(encoding="utf-8")
-RULES_AND_MISTAKES: Final = RULES + _KIT.partition("## Mistakes")[2]
+RULES_AND_MISTAKES: Final = RULES + _MUTANTS.partition("## Mistakes")[2]
 SCENARIOS: Final = (REPOSITORY / "tests/search/scenarios/README.md").read_text(encoding="utf-8")
 
 
