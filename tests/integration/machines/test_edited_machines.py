@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.apply.releases import RECORDED_SINCE, RUNS_MAX
+from epaxos.engine.apply.releases import RECORDED_SINCE, RELEASES, RUNS_MAX
 from epaxos.engine.snapshot.merger import Merger
 from epaxos.messages import FetchAny
 from tests.support.bank import Bank, Greedy, kill, paid, pay
@@ -27,6 +27,10 @@ class Second(Bank):
     @property
     def fee(self):
         return 9 if self.version_in_force >= 2 else 2
+
+
+class Third(Bank):
+    machine_version = 3
 
 
 async def start(cluster, machine, *names, **options):
@@ -274,6 +278,41 @@ async def test_rule_holds_after_more_deploys_than_the_record_keeps(autojump_cloc
             await pay(cluster, str(number))
         await crash(cluster)
         assert "another release" in await start(cluster, Tidied, "CA")
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+async def test_release_that_has_left_the_record_keeps_its_write(autojump_clock, cluster_text, monkeypatch, is_recorded):
+    """Without a majority, no start runs the unrecorded write, and no stop takes a snapshot."""
+    monkeypatch.setattr("epaxos.engine.apply.releases.RUNS_MAX", 2)
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        await cluster.replicas["CA"].barrier()
+        await pay(cluster, "a")
+        await trio.sleep(is_recorded)
+        await kill(cluster)
+        for machine in (Second, Third) * 2:
+            cluster._make = machine
+            cluster.launch("CA")
+            await trio.sleep(1)
+            await kill(cluster, "CA")
+        cluster._machine_for = lambda name: Greedy if name == "CA" else Bank
+        await start(cluster, Bank, *cluster.config.names)
+        assert await paid(cluster) == {"a": 98}
+
+
+@pytest.mark.parametrize("ending", ["clean stop", "crash", "crash before the applied record"])
+async def test_damaged_record_leaves_no_write_to_any_release(autojump_clock, cluster_text, monkeypatch, ending):
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        await {"clean stop": lambda _: cluster.stop(), "crash": crash}.get(ending, kill)(cluster)
+        cluster.disks["CA"]._disk.damage(RELEASES)
+        if ending != "clean stop":
+            assert "no intact record" in await start(cluster, Greedy, "CA")
+            monkeypatch.setenv(*re.search("`(EPAXOS_RERUN)=(.+)`", await start(cluster, Bank, "CA")).groups())
+        assert not await start(cluster, Bank, "CA")
+        await pay(cluster, "b")
+        assert await paid(cluster) == {"a": 98, "b": 98}
+        await crash(cluster)
+        assert "differs in the name of the class" in await start(cluster, Greedy, "CA")
 
 
 async def keep_paying(cluster, name, acknowledged):
