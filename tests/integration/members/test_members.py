@@ -164,7 +164,6 @@ async def test_a_change_that_would_lose_the_quorum_is_refused(autojump_clock: Mo
         await cluster.replicas["CA"].remove_members("VA", "IR")
 
 
-@pytest.mark.usefixtures("unsaved_stops")
 async def test_a_majority_that_cannot_elect_says_so(autojump_clock: MockClock, make_config: MakeConfig) -> None:
     async with running(make_config(5)) as cluster:
         await cluster.replicas["CA"].switch_protocol("paxos", 2)
