@@ -36,6 +36,11 @@ def quorums(n: int) -> Quorums:
     return Quorums(n=n, f=f, e=e, slow=n - f, fast=n - e, majority=n // 2 + 1)
 
 
+def meet_every_quorum(voters: int, n: int) -> bool:
+    """True if every majority of `n` has one of so many voters. Half of them do. Unlike `quorums`, it takes any `n`."""
+    return 2 * voters >= n
+
+
 class Flexible(NamedTuple):
     """The two quorums of a protocol with a leader. Any two of different kinds share a replica."""
 

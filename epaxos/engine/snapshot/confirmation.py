@@ -17,7 +17,7 @@ from epaxos.engine.snapshot.holders import Holders
 from epaxos.engine.snapshot.snapshots import SnapshotManifest, Snapshots
 from epaxos.ids import PeerId
 from epaxos.messages import Kept
-from epaxos.quorums import quorums
+from epaxos.quorums import meet_every_quorum, quorums
 
 
 class Confirmation:
@@ -148,7 +148,7 @@ class Confirmation:
             return self.confirmed()
         copies = sum(number >= manifest.number or at == lane for at, number in enumerate(self.holders.numbers))
         is_disputed = self.is_disputed(manifest)
-        return manifest if copies > quorums(self._n).f and not is_disputed else self.confirmed()
+        return manifest if meet_every_quorum(copies, self._n) and not is_disputed else self.confirmed()
 
     def is_disputed(self, manifest: SnapshotManifest) -> bool:
         """True if this replica's state has differed from a voter's, and no majority has settled that."""

@@ -13,6 +13,7 @@ from epaxos.machines.release import Release, differences
 from epaxos.node.driver import Driver
 from epaxos.node.peers.report import Report
 from epaxos.node.stop import is_closing
+from epaxos.quorums import meet_every_quorum
 
 RECONNECT_S: Final = 3.0
 """The time that a voter gets to link again, besides that of its load."""
@@ -126,7 +127,7 @@ def can_fetch(facts: Facts, loading: int = 0) -> bool:
 
 def are_enough(holders: int, voters: int) -> bool:
     """True if a snapshot at so many voters may be copied to the others. See `Confirmation.confirmed_with`."""
-    return holders > 0 and 2 * (holders + 1) >= voters
+    return holders > 0 and meet_every_quorum(holders + 1, voters)
 
 
 def other_voters(driver: Driver) -> tuple[Voter, ...]:

@@ -156,7 +156,7 @@ _ROWS: Final = (
         "a voter gets a snapshot that no majority holds even with its copy",
         (
             "epaxos.engine.snapshot.confirmation",
-            "copies > quorums(self._n).f and not is_disputed",
+            "meet_every_quorum(copies, self._n) and not is_disputed",
             "not is_disputed",
         ),
     ),
@@ -164,13 +164,13 @@ _ROWS: Final = (
         "a-copy-completes-the-majority",
         "a-copy-that-a-quorum-misses",
         "two holders of five count as enough, although the other three are a quorum",
-        ("epaxos.engine.snapshot.confirmation", "copies > quorums(self._n).f", "copies >= quorums(self._n).f"),
+        ("epaxos.engine.snapshot.confirmation", "quorum(copies, self._n)", "quorum(copies + 1, self._n)"),
     ),
     (
         "a-copy-reaches-every-quorum",
         "half-is-too-few",
         "a voter of four waits for a third holder, although two are in every quorum",
-        ("epaxos.engine.snapshot.confirmation", "copies > quorums(self._n).f", "copies >= quorums(self._n).majority"),
+        ("epaxos.engine.snapshot.confirmation", "quorum(copies, self._n)", "quorum(copies, self._n + 1)"),
     ),
     (
         "a-copy-completes-the-majority",
