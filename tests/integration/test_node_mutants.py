@@ -71,6 +71,18 @@ MUTANTS = {
         "error.checkpoint = checkpoint + 1",
         "pass",
     ),
+    "an-edit-runs-a-write-of-an-unknown-release": (
+        "machines/edited_machines left_the_record and False",
+        "engine.apply.releases",
+        "return not run.hash or ",
+        "return ",
+    ),
+    "a-skip-reaches-no-script-through-another-key": (
+        "store/skipped_tries another and key",
+        "node.backup.restore",
+        "changed |= writes",
+        "changed |= set() if depends else writes",
+    ),
     "a-closing-cluster-takes-writes": (
         "machines/edited_machines stops_under_load",
         "node.stop",

@@ -20,7 +20,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from epaxos.command import HEADER, READ, SESSION_OPEN_OP, WHOLE, Batch, Command, Entry
+from epaxos.command import HEADER, READ, SESSION_OPEN_OP, TRIES_SINCE, WHOLE, Batch, Command, Entry, stands_alone
 from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration, Member, pack_stop
@@ -44,7 +44,15 @@ from epaxos.machines.empty import EmptyMachine
 from epaxos.node.backup.file import Backup, Manifest, Progress, Source, Standing, megabytes, name_of, open_backup, quiet
 from epaxos.node.config import Config
 from epaxos.node.peers.hello import fingerprint
-from epaxos.packing import count_commands, count_engine_entries, pack_barrier, pack_commands, unpack_commands
+from epaxos.packing import (
+    count_commands,
+    count_engine_entries,
+    footprint,
+    pack_barrier,
+    pack_commands,
+    read_mask,
+    unpack_commands,
+)
 from epaxos.runtime import system
 from epaxos.storage.directory import RECORDS, raise_version
 from epaxos.storage.identity import OLDEST_VERSION, Owner
@@ -58,6 +66,8 @@ TOKEN_BASE_MAX: Final = 1 << 52
 SEGMENT_BYTES: Final = 1 << 20
 BACKLOG_BYTES: Final = 1 << 23
 SYNC_WITHIN_S: Final = 120.0
+NAMED_MAX: Final = 100
+"""The most batches that a refusal of a skip names. The next refusal names the further ones."""
 _DRAFT: Final = ".restoring"
 _ID: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){2,3}")
 _NEVER_OPENED: Final = SessionId(MemberId(0), 0, 0)
@@ -93,7 +103,9 @@ def restore(
                 f"{name_of(source)}: taken from the cluster {manifest.cluster!r}, under another secret. Give the "
                 "configuration that cluster's `secret`, or its name if it had none: stored commands are hashed with it"
             )
-        skipping = Skipping(contents, [skip] if isinstance(skip, str) else skip, config.secret, force=force)
+        if ids := [skip] if isinstance(skip, str) else [*skip]:
+            _check_scripts(contents, Skipping(contents, ids, config.secret, force=force))
+        skipping = Skipping(contents, ids, config.secret, force=force)
         owner = Owner(
             cluster=config.cluster,
             replica=name,
@@ -359,6 +371,34 @@ class Skipping:
         commands = unpack_commands(batch.data, HEADER.size)
         packed = pack_commands(self._secret, [replacements.get(at, each) for at, each in enumerate(commands)])
         return batch.with_commands(packed, count_engine_entries(packed))
+
+
+def _check_scripts(backup: Backup, skipping: Skipping) -> None:
+    """Raise ConfigError if a batch with scripts depends on a skipped command, and keeps a write. It uses up `skipping`.
+
+    The state decides whether a script is postponed, with the rest of its batch. But the log has their second try only
+    if the old state has postponed them. No replica can have run a batch that depends on a command which stops them all.
+    """
+    changed: set[int] = set()
+    has_changed_all = False
+    named = []
+    for _, logged in backup.logged():
+        batch = logged.batch
+        restored = skipping.of(logged)
+        reads, writes, whole_read, whole_write = footprint(batch.data, HEADER.size)
+        depends = has_changed_all or (changed if whole_read or whole_write else changed & (reads | writes))
+        if (restored is logged and not depends) or stands_alone(batch.packed):
+            continue
+        changed |= writes
+        has_changed_all |= whole_write
+        kept = (is_read for at, is_read in enumerate(read_mask(batch.packed)) if at not in restored.voids)
+        if batch.allowance is not None and batch.version >= TRIES_SINCE and not all(kept):
+            named.append(f"--skip {_text(batch.name)}")
+    if named:
+        raise ConfigError(
+            f"batches with scripts depend on what is skipped ({len(named)}), so their commands could take effect "
+            f"twice or not at all. Restore without --skip, or omit them too: add `{' '.join(named[:NAMED_MAX])}`"
+        )
 
 
 class _Bystanders:
