@@ -146,7 +146,7 @@ def messages_page() -> str:
         "lower code is an error. 13 to 15 are reserved. Fields that this release does not use have their neutral",
         "value.\n",
         "Each class has its fields with their bounds, and a docstring that names its sender and its receiver.",
-        "[tests/compat/golden](../../tests/golden/) pins the bytes.\n",
+        "[tests/compat/golden](../../tests/compat/golden/) pins the bytes.\n",
         "| declared in | messages, with their codes |",
         "|---|---|",
     ]
@@ -193,7 +193,7 @@ def scenarios_page() -> str:
         "# Commands of scenario files\n",
         _GENERATED,
         "SITE is a letter in lane order, SITES are letters with commas or `*`, FROM->TO likewise. TIME is a number",
-        "with `us`, `ms` or `s`. MESSAGE is the name of a [message](../../docs/reference/messages.md) or `*`; each",
+        "with `us`, `ms` or `s`. MESSAGE is the name of a [message](../../../docs/reference/messages.md) or `*`; each",
         "WORD after it must appear in the message as `flights` shows it. [writing.md](writing.md) has an example.\n",
         "| command | does |",
         "|---|---|",

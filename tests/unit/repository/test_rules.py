@@ -23,8 +23,9 @@ SCENARIOS: Final = (REPOSITORY / "tests/search/scenarios/README.md").read_text(e
 
 
 def _words() -> Iterator[str]:
-    """Yield the comments and strings of the package, and the whole text of its compiled versions."""
-    for path in (*(REPOSITORY / "epaxos").rglob("*.py"), *(REPOSITORY / "tests/search/model").glob("*.py")):
+    """Yield the comments and strings of the package, the model and the mutants, and the whole text of `ext/`."""
+    folders = ("epaxos", "tests/search/model", "tests/mutants/by_seeds")
+    for path in (path for folder in folders for path in (REPOSITORY / folder).rglob("*.py")):
         for token in tokenize.generate_tokens(io.StringIO(path.read_text(encoding="utf-8")).readline):
             if token.type in (tokenize.COMMENT, tokenize.STRING):
                 yield token.string

@@ -17,11 +17,20 @@ pytestmark = pytest.mark.thorough
 TOP_MAX: Final = 15
 FOLDER_MAX: Final = 25
 TESTS_MAX: Final = 30
-PLAIN_ROOMS: Final = ("protocols", "engine", "shell", "sessions", "storage", "client")
+PLAIN_ROOMS: Final = (
+    "protocols",
+    "engine",
+    "storage",
+    "client",
+    "node/calls",
+    "node/deploys",
+    "node/health",
+    "node/ports",
+)
 PACKED_MAX: Final = 26
 """The assignments there of several values at once. Each is one idea, such as taking a list and resetting it."""
 
-PURE_ROOMS: Final = ("epaxos.engine", "epaxos.protocols", "epaxos.protocols.execution", "epaxos._ext.scc")
+PURE_ROOMS: Final = ("epaxos.engine", "epaxos.protocols", "epaxos._ext.scc")
 LOADERS: Final = {"epaxos.runtime.accel", "epaxos.runtime.imports", "epaxos.machines.release", "pkgutil"}
 """They find modules when the package is imported or a class is defined. Pure code has them do nothing afterwards."""
 HARMLESS: Final = {
@@ -31,13 +40,13 @@ HARMLESS: Final = {
 }
 """What pure code may import: nothing here waits, reads a clock, opens a file or draws random numbers."""
 
-ORDER: Final = (
-    *("runtime", "terminal", "storage", "machines", "protocols", "execution", "sessions", "engine", "observe"),
-    *("config", "net", "peers", "security", "monitor", "membership", "shell", "embedding", "objects", "sqlite"),
-    *("backup", "kv", "client", "topology", "testing", "bench", "cli"),
+ARCHITECTURE: Final = (ROOT.parent / "docs/explanation/architecture.md").read_text(encoding="utf-8")
+ORDER: Final = tuple(re.findall(r"(?m)^\| `(\w+)/` \|", ARCHITECTURE))
+"""The folders of the package. Each imports only those before it."""
+NODE_ORDER: Final = (
+    *("config", "observe", "security", "monitor", "peers", "backup"),
+    *("membership", "health", "calls", "ports", "deploys", "embedding"),
 )
-"""The folders of the package. Each imports only those before it, with two exceptions: the shell runs
-`node/backup/export.py`, and a protocol names its executor."""
 ENGINE_ORDER: Final = ("epochs", "batching", "apply", "log", "snapshot", "learner", "leases")
 """The folders of the engine. Each imports only those before it, and `ENGINE_SHARED`."""
 ENGINE_SHARED: Final = {
@@ -52,11 +61,12 @@ ENGINE_SHARED: Final = {
     "turn",
 }
 
-SHARED_ROOMS: Final = (
-    *("engine", "shell", "membership", "sessions", "storage"),
-    *("peers", "net", "runtime", "kv/server", "client"),
-)
-SHARED: Final = (ROOT / "replica.py", *(path for room in SHARED_ROOMS for path in sorted((ROOT / room).rglob("*.py"))))
+SHARED_ROOMS: Final = ("engine", "node", "storage", "net", "runtime", "kv/server", "client")
+UNSHARED: Final = ("config", "observe", "backup")
+"""The folders of the node that name protocols: in settings, in the status, and to run them for a recovery."""
+SHARED: Final = [
+    path for room in SHARED_ROOMS for path in sorted((ROOT / room).rglob("*.py")) if path.parent.name not in UNSHARED
+]
 NAME: Final = rf"""(?<!b)["'](?:{"|".join(PROTOCOLS)})["']"""
 COMPARED: Final = r" (?:==|!=|in|not in) [([{]?"
 BRANCH: Final = re.compile(rf"""\bprotocol{COMPARED}["']|(?:{COMPARED}|startswith\(|case ){NAME}|{NAME}{COMPARED}""")
@@ -74,12 +84,33 @@ def _parts_imported(package: str, part: str) -> set[str]:
     return {each.partition(".")[0] for each in inside} - {part}
 
 
-def test_a_folder_imports_only_those_below_it() -> None:
+def _upward(package: str, order: tuple[str, ...]) -> set[tuple[str, str]]:
+    return {(low, high) for i, low in enumerate(order) for high in _parts_imported(package, low) & {*order[i:]}}
+
+
+def test_a_folder_imports_only_those_above_it_in_the_architecture() -> None:
     assert {path.parent.name for path in ROOT.glob("*/__init__.py")} == {*ORDER, "_ext"}
-    upward = {(low, high) for i, low in enumerate(ORDER) for high in _parts_imported("epaxos", low) & {*ORDER[i:]}}
-    assert upward == {("shell", "backup"), ("protocols", "execution")}
-    of_shell = {each for name in MODULES if name.startswith("epaxos.node.") for each in imports()[name]}
-    assert {each for each in of_shell if each.startswith("epaxos.node.backup")} == {"epaxos.node.backup.export"}
+    assert len(ORDER) <= TOP_MAX
+    assert _upward("epaxos", ORDER) == set()
+
+
+def test_the_package_opens_with_the_same_map() -> None:
+    assert tuple(re.findall(r"(?m)^ +(\w+)/ ", _docstring(ROOT / "__init__.py"))) == ORDER
+
+
+def test_a_loose_module_imports_no_folder_but_the_lowest_two() -> None:
+    loose = {path.stem for path in ROOT.glob("[a-z]*.py")}
+    assert {each for name in loose for each in _parts_imported("epaxos", name)} <= {*loose, *ORDER[:2], "_ext"}
+
+
+def test_a_folder_of_the_node_imports_only_those_before_it() -> None:
+    assert {path.parent.name for path in (ROOT / "node").glob("*/__init__.py")} == set(NODE_ORDER)
+    assert _upward("epaxos.node", NODE_ORDER) == set()
+
+
+def test_the_unit_tests_have_the_folders_of_the_package(repository: Path) -> None:
+    folders = {path.relative_to(repository).parts[2] for path in repository.glob("tests/unit/*/**/test_*.py")}
+    assert folders <= {*ORDER, "repository"}
 
 
 def test_a_folder_of_the_engine_imports_only_those_below_it() -> None:
@@ -184,7 +215,7 @@ def _is_packed(node: ast.AST) -> bool:
 
 
 def test_packed_assignments_in_the_core_do_not_become_more() -> None:
-    paths = [ROOT / "replica.py", *(path for room in PLAIN_ROOMS for path in (ROOT / room).rglob("*.py"))]
+    paths = [*ROOT.glob("node/*.py"), *(path for room in PLAIN_ROOMS for path in (ROOT / room).rglob("*.py"))]
     trees = {path.relative_to(ROOT): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
     packed = [f"{path}:{node.lineno}" for path, tree in trees.items() for node in ast.walk(tree) if _is_packed(node)]
     assert len(packed) <= PACKED_MAX, "give each unrelated value its own statement"
