@@ -1,7 +1,7 @@
 """The records of one survivor, in which a damaged value is replaced by the copy of another survivor.
 
 A copy counts only if it has the checksum that is stored beside the damaged value, so it is the value that was written.
-A vote that differs between two replicas is therefore never taken from the other one.
+A vote that differs between two replicas is therefore never taken from the wrong replica.
 """
 
 import contextlib
@@ -19,10 +19,9 @@ class CombinedRecords:
         self._own = own
         self._others = others
         self.substituted: dict[bytes, str] = {}
-        """The key of each damaged record that was read -> the replica whose copy was taken."""
+        """For the key of each damaged record that was read: the replica whose copy was taken."""
 
     def get(self, key: bytes) -> bytes | None:
-        """As `LogView.get`."""
         try:
             return self._own.get(key)
         except CorruptKey:
@@ -31,7 +30,6 @@ class CombinedRecords:
             return dict(self.scan(key, key + b"\0"))[key]
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `LogView.scan`."""
         return ((key, self._value(key, framed)) for key, framed in self._own.framed(first, last))
 
     def _value(self, key: bytes, framed: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""A running replica's side of a backup: a Barrier, then its snapshot and its log up to that Barrier, piece by piece."""
+"""The sending side of a backup: a replica runs a Barrier, then sends its snapshot and its log up to it, in pieces."""
 
 import re
 import secrets
@@ -45,17 +45,18 @@ from epaxos.storage.damage import damaged
 
 PIECE_BYTES: Final = 1 << 17
 PIECE_RECORDS: Final = 64
-"""The most that one piece has. Commands wait while it is read."""
+"""The most bytes and records in one piece. Commands wait while a piece is read."""
 SCAN_SCCS: Final = 256
-"""The SCCs that one scan yields. The store reads far ahead, so a scan for each would cost a hundred times as much."""
+"""The most SCCs in one scan. The store reads far ahead, so a scan for each SCC would cost a hundred times as much."""
 SCAN_BYTES: Final = 1 << 20
 """A scan ends sooner once it holds this many bytes of replies."""
 MEASURE_US: Final = 3_000_000
-"""How long a stale backup waits for a freshness read, which measures its age. Without a quorum none is answered."""
+"""How long a stale backup waits for the freshness read that measures its age. That read needs a quorum."""
 DURABLE_US: Final = 10_000_000
-"""How long a backup waits until the disk has its last command. It reads the log from there."""
+"""How long a backup waits until its last command is durable, since it reads the log from the disk."""
 SNAPSHOT_US: Final = 30_000_000
-"""How long a backup waits for a snapshot: that of a replicated object for its own, one from memory for any."""
+"""How long a backup waits for a snapshot: an object's backup for its own, and a backup from memory for any in
+progress."""
 PIN_OWNERS: Final = range(-104, -100)
 """The ids under which backups hold pins, as if they were peers. Their number bounds the concurrent backups."""
 
@@ -130,27 +131,27 @@ class Exports:
         self._origin = {"cluster": config.cluster, "machine": machine, "secret": secret, "sources": [name]}
         self._open: dict[str, _Export] = {}
         self.delivered = 0
-        """`Turn.delivered`."""
+        """The last `Turn.delivered`: the cursor up to which the log is durable."""
         self.ends_at_snapshot = False
-        """True for a replicated object. Its next release may be unable to run the calls after a snapshot."""
+        """True for an object or SQLite, whose backup ends at a snapshot: the next release may not run later calls."""
         self.done_at_s = 0
         """The time of the state in the newest backup that a client has finished, in seconds since 1970, or 0."""
 
     def answer(self, verb: str, *handles: str) -> bytes:
-        """Return the reply to `EPAXOS BACKUP`, as `saving.Ask`. Raises Refused."""
+        """Return the reply to `EPAXOS BACKUP`, as `save.Ask` describes it. Raises Refused."""
         match verb.upper(), *handles:
             case ["BEGIN"]:
                 return self._begin(is_stale=False).encode()
             case ["BEGIN", option] if option.upper() == "STALE":
                 return self._begin(is_stale=True).encode()
             case ["BEGIN", option] if option.upper() == "MEMORY" and self._engine.snapshots.is_plain_log:
-                return self._begin(is_stale=True).encode()  # its memory has no entry
+                return self._begin(is_stale=True).encode()  # a plain log has no entries in memory
             case ["BEGIN", option] if option.upper() == "MEMORY":
                 handle, export = self._register(is_stale=True)
                 export.freeze_soon()
                 return handle.encode()
             case ["DONE", seconds] if re.fullmatch(r"[0-9]{1,12}", seconds):
-                if not self._engine.meter.lacks_peers_entries:  # or no alarm would say that those have no backup
+                if not self._engine.meter.lacks_peers_entries:  # else the peers' entries still lack a backup
                     self.done_at_s = max(self.done_at_s, min(int(seconds), _cluster_time_us(self._engine) // 10**6))
                 return b""
             case ["READ", handle] if handle in self._open:
@@ -167,7 +168,7 @@ class Exports:
         raise Refused("EPAXOS BACKUP takes BEGIN [STALE|MEMORY], READ, KEEP, END or DONE: use `epaxos backup`")
 
     def _begin(self, *, is_stale: bool) -> str:
-        if self._findings.damage:  # a pipe cannot begin again with another replica once it has taken a piece
+        if self._findings.damage:  # refuse early: a pipe cannot start over with another replica
             raise Refused(f"the data of {self._name} is damaged: {self._findings.damage}")
         handle, export = self._register(is_stale=is_stale)
         deadline_us = now_us() + self._timeout_us
@@ -208,12 +209,12 @@ class _Export:
         self._measures_since_us: int | None = None
         """The time from which a stale backup has waited for the age of the state, or None if it does not wait."""
         self._checkpoint: int | None = None
-        """The backup's own checkpoint, while it waits for that snapshot."""
+        """The number of the backup's own checkpoint, while the backup waits for that snapshot."""
         self._failure = ""
         self._content: BackupRange | None = None
         """The snapshot and the log that the engine has pinned, or None before that."""
         self._memory: MemoryCopy | None = None
-        """The state of a backup from memory, which takes the place of that content."""
+        """The frozen state of a backup from memory, which is sent in place of the snapshot and the log."""
         self._awaits_view = False
         self._offset = 0
         self._records: Iterator[bytes] = iter(())
@@ -266,7 +267,7 @@ class _Export:
         self._records = encode(manifest, self._parts(snapshot_manifest), batches, retained)
 
     def freeze_soon(self) -> None:
-        """Have the state frozen. A snapshot that is being written holds the machine's view, so hurry that first."""
+        """Have the state frozen. If a snapshot is being written, hurry it and wait: a machine has one frozen view."""
         self._awaits_view = self._engine.snapshots.is_writing and now_us() < self.used_us + SNAPSHOT_US
         if self._awaits_view:
             self._put(UnthrottleSnapshot(now_us() + MEASURE_US))
@@ -284,7 +285,7 @@ class _Export:
         )
 
     def _refused(self, why: str) -> None:
-        """Let every further read fail."""
+        """Make every further read fail with this reason."""
         self._failure = why
 
     def measure_age(self) -> None:
@@ -293,7 +294,7 @@ class _Export:
         self._put(MeasureAge())
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`. The Barrier has pinned the content by now."""
+        """Do nothing: the Barrier has already called `pinned`."""
 
     def on_checkpoint(self, outcome: Outcome) -> None:
         """Take the outcome of the backup's own checkpoint."""
@@ -303,7 +304,7 @@ class _Export:
             self.fail(0, 1, outcome)
 
     def _begin_if_saved(self, checkpoint: int) -> None:
-        """Begin once a majority holds the snapshot. If it does not come, an earlier one and the log are as complete."""
+        """Begin once a majority holds the new snapshot. If none comes, use an earlier snapshot and the log."""
         snapshots = self._engine.snapshots
         is_coming = snapshots.is_writing or (snapshots.newest is not None and snapshots.newest.number >= checkpoint)
         waits = snapshots.lacks_first or (is_coming and now_us() < self.used_us + SNAPSHOT_US)
@@ -316,7 +317,6 @@ class _Export:
             self._put(BeginStaleBackup(self, self.owner, partial(self.pinned, checkpoint=checkpoint)))
 
     def fail(self, first: int, count: int, error: Rejected | Unknown | Refused) -> None:
-        """See `submission.Waiter`."""
         advice = "Add --stale to `epaxos backup` for the state of this replica as it is, or see `epaxos recover`"
         self._failure = (
             str(error) if self._origin["stale"] else f"a backup needs a voter with a quorum ({error}). {advice}"
@@ -339,7 +339,7 @@ class _Export:
             self._put(Pin(self.owner, self._content.checkpoint))
 
     def read(self, delivered: int) -> bytes:
-        """Return the next piece, or nothing while it is not durable. Raises Refused, and StorageError for damage."""
+        """Return the next piece, or b"" if it is not ready yet. Raises Refused, and StorageError for damage."""
         if self._failure:
             raise Refused(self._failure)
         if self._measures_since_us is not None:
@@ -363,7 +363,7 @@ class _Export:
             for _ in range(PIECE_RECORDS):
                 if len(self._buffer) < PIECE_BYTES:
                     self._buffer += next(self._records, b"")
-        except Refused as error:  # the next read must not take the end of the records for that of the file
+        except Refused as error:  # fail later reads too, or they would report a complete file
             self._refused(str(error))
             raise
         piece = OFFSETS.pack(self._offset, self._content.size_bytes) + self._buffer[:PIECE_BYTES]

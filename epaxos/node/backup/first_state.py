@@ -1,4 +1,4 @@
-"""A backup of a state that no cluster has had, on which `restore` bootstraps one."""
+"""`save_state`, which writes a machine's state as a backup, so that `restore` can start a cluster with it."""
 
 import time
 from contextlib import closing
@@ -26,7 +26,7 @@ def save_state(machine: StateMachine, path: str | Path, *, progress: Progress | 
         raise TypeError(f"machine is a StateMachine with `save` and `load`, not {machine!r}")
     path, progress = Path(path), progress or quiet
     with closing(Draft(path)) as draft:
-        parts = Spool(path.absolute().parent)  # the manifest comes first, and has their checksum
+        parts = Spool(path.absolute().parent)  # spool the parts: the manifest with their checksum comes first
         try:
             snapshot = _cut(HostedMachine(machine, path.absolute().parent), parts, progress)
         except OSError as error:

@@ -1,7 +1,7 @@
 """The history before a checkpoint, pieced together from the survivors of a recovery.
 
-All replicas have the same entries between two checkpoints. So each such stretch may come from another survivor, and
-one with a damaged record loses only the stretch that has it.
+All replicas have the same entries between two checkpoints. So each such *stretch* may come from a different survivor,
+and a damaged record costs its survivor only that stretch.
 """
 
 from bisect import bisect_left
@@ -19,7 +19,7 @@ from epaxos.node.backup.survivors import Survivor, blaming
 
 
 class Histories:
-    """Chooses a survivor for each stretch, from the checkpoint `last` back to the first that none can read.
+    """Chooses a survivor for each stretch, from the checkpoint `last` back to a stretch that none can read.
 
     Of the survivors that have a stretch, the first one gives it.
     """
@@ -27,7 +27,7 @@ class Histories:
     def __init__(self, survivors: Sequence[Survivor], last: int, progress: Progress) -> None:
         held: list[tuple[str, History, list[int]]] = []
         for me, survivor in enumerate(survivors):
-            # A copy of the rerun may have fetched a snapshot, which has taken the place of its log.
+            # Start a new engine: the recovery's engine may have fetched a snapshot, which has replaced its log.
             history = Copy(PeerId(me), survivors, progress).engine.applied.history
             held.append((survivor.name, history, [checkpoint for checkpoint, _ in history.sizes()]))
         self.first = last
@@ -43,17 +43,17 @@ class Histories:
         self.is_short = self.first > 0 and Loss.RETENTION not in losses
         """True if the survivors lack the entries before `first`, although no limit has deleted them."""
         self.doubted = sorted({name for name, history, first, _ in self._chosen if first < history.doubted_before})
-        """The survivors that give results which a diverged state may have computed."""
+        """The chosen survivors whose results a diverged state may have computed."""
 
     def batches(self) -> Iterator[LoggedBatch]:
-        """Yield its batches, oldest first."""
+        """Yield the batches of the history, oldest first."""
         for name, history, first, end in reversed(self._chosen):
             with blaming(name):
                 yield from _stretch(history, first, end)
 
 
 def _before(end: int, held: Sequence[tuple[str, History, list[int]]]) -> Iterator[tuple[str, History, int]]:
-    """Yield each survivor that has the stretch before a checkpoint, with its start. Each keeps other checkpoints."""
+    """Yield each survivor that has a stretch that ends at checkpoint `end`, with its start, which may differ."""
     for name, history, kept in held:
         if 0 < (at := bisect_left(kept, end)) < len(kept):
             yield name, history, kept[at - 1]

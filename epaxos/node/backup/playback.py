@@ -1,4 +1,4 @@
-"""Applying a snapshot and the batches after it without a cluster, and the check that some release is able to."""
+"""Applies a backup to a machine without a cluster, and checks that some release of an object could do so."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -27,7 +27,7 @@ def apply(backup: Backup, machine: BatchMachine) -> Applier:
         position = snapshot_manifest.positions[-1]
         applier.load(chunks_of(backup.parts()), snapshot_manifest.commands, position, snapshot_manifest.version)
     for _, (_, _, batch, voids, *_) in backup.logged():
-        if backup.manifest.history:  # it lacks the openings of older sessions, and says itself which commands are void
+        if backup.manifest.history:  # a history marks its void commands: it lacks the openings of old sessions
             kept = [at not in voids for at in range(count_commands(batch.data, HEADER.size))]
             if not any(kept):
                 continue
@@ -40,7 +40,8 @@ def apply(backup: Backup, machine: BatchMachine) -> Applier:
 def mixed_methods(backup: Backup) -> list[str]:
     """Return the methods of a replicated object whose calls in a backup take effect under two releases.
 
-    No release can restore such a backup. Only a majority is sure to hold the snapshot between those calls.
+    No release can restore such a backup. A snapshot between those calls would help, but only a majority is sure to hold
+    it.
     """
     machine = _RevisionsOnly()
     if any(SWITCH in batch.data or OLDER_SWITCH in batch.data for _, batch in backup.batches()):
@@ -50,7 +51,7 @@ def mixed_methods(backup: Backup) -> list[str]:
 
 
 class _RevisionsOnly(StateMachine):
-    """Admits calls as `ObjectMachine` does, and runs none. So it needs no class."""
+    """Admits calls as `ObjectMachine` does, but runs none, so that it needs no class."""
 
     loads_snapshot_version = SNAPSHOT_VERSIONS
 
@@ -92,7 +93,6 @@ class _RevisionsOnly(StateMachine):
             self._used.setdefault(name, set()).add(revision)
 
     def mixed(self) -> list[str]:
-        """See `mixed_methods`."""
         if len(self._called) > 1:
             return sorted(set().union(*self._called.values()))
         return [

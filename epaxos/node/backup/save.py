@@ -24,21 +24,21 @@ from epaxos.runtime import threads
 from epaxos.runtime.nursery import bare_nursery
 
 OFFSETS: Final = struct.Struct("<QQ")
-"""The start of a piece: its offset in the file, and an estimate of the file's size. No bytes follow at the end."""
+"""The header of a piece: its offset in the file, and an estimate of the file's size. The last piece has no data."""
 PIECE_WITHIN_S: Final = 60.0
 POLL_S: Final = 0.05
 END_WITHIN_S: Final = 2.0
 KEEP_EVERY_S: Final = 5.0
-"""The replica retains the content of a backup only while it hears of it, so a slow output must not mean silence."""
+"""How often `KEEP` is sent. A replica retains a backup's content only while it hears from the receiver."""
 
 Ask = Callable[..., Awaitable[bytes]]
-"""Takes the arguments of `EPAXOS BACKUP`. `READ` returns the next piece, or nothing until the Barrier is durable."""
+"""Sends `EPAXOS BACKUP` with these arguments. `READ` returns the next piece, or b"" until the Barrier is durable."""
 
 
 async def save(path: Path, ask: Ask, *, from_memory: bool = False) -> dict[str, Any]:
-    """Take a backup, and return its summary. After an error or a cancellation a file is as it was.
+    """Take a backup, and return its summary. After an error or a cancellation, the file is unchanged.
 
-    Only MachineError comes after the backup is written: a state from memory with a loss is better than none.
+    MachineError is the exception: it comes after the write, since a state from memory with a loss is better than none.
     """
     with closing(open_output(path)) as draft:
         return await save_into(draft, ask, from_memory=from_memory)
@@ -67,7 +67,7 @@ async def save_into(
     summary = await threads.in_thread(draft.finish, lambda text: trio.from_thread.run_sync(progress, text))
     if summary["loss"]:
         raise MachineError(f"the backup is written, but its state would not be loaded as it is: {summary['loss']}")
-    # Only this end knows that the last bytes were stored.
+    # Report success to the replica, since only this end knows that the last bytes were stored.
     has_known_age = summary["age_ms"] is not None and not summary["disputed_state"]
     if has_last_writes(summary) or has_known_age:
         await _send(ask, "DONE", str((summary["created_us"] // 1_000 - (summary["age_ms"] or 0)) // 1_000))
@@ -75,7 +75,7 @@ async def save_into(
 
 
 async def _send(ask: Ask, *arguments: str) -> None:
-    """Send a command on which the backup does not depend."""
+    """Send a command whose failure does not matter to the backup."""
     with trio.move_on_after(END_WITHIN_S, shield=True), suppress(EpaxosError):
         await ask(*arguments)
 

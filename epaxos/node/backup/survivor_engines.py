@@ -1,4 +1,4 @@
-"""Run the engines of the survivors in one process, in virtual time, on copies of their disks and without a state.
+"""Runs the engines of a recovery's survivors in one process, in virtual time, without a state or a write to disk.
 
 They tell each other what they know. With a quorum they also decide all open instances, up to a fresh Barrier.
 """
@@ -40,7 +40,7 @@ STEP_US: Final = 1_000
 RTT_US: Final = 50_000
 QUIET_US: Final = 3_000_000
 STUCK_US: Final = 120_000_000
-"""The run ends when nothing has executed for this time: the first without a quorum, the second with one."""
+"""The run ends when nothing has executed for `QUIET_US` without a quorum, or for `STUCK_US` with a quorum."""
 _LIMITS: Final = DEFAULT_LIMITS._replace(lazy_us=0, checkpoint_bytes=NEVER, log_bytes=NEVER, away_bytes=NEVER)
 
 
@@ -50,7 +50,7 @@ class _Stateless(EmptyMachine):
 
 
 class _Disk:
-    """A survivor's records, with changes in memory. Its snapshots are empty and equal, so a laggard fetches little."""
+    """A survivor's records, with changes kept in memory. Its snapshots look empty, so that a fetch costs nothing."""
 
     def __init__(self, log: LogView) -> None:
         self._log = log
@@ -76,7 +76,7 @@ class _Disk:
 
 
 class Copy:
-    """One survivor in the run, and the `Waiter` of its Barrier."""
+    """The engine of one survivor, and the `Waiter` of its Barrier."""
 
     engine: Engine
 
@@ -91,7 +91,7 @@ class Copy:
             self.disk = _Disk(self.survivor.log)
             self.start()
         self.applied = self.engine.applied.last_scc
-        """The SCCs that the replica itself had recorded as applied."""
+        """The number of SCCs that the stopped replica had recorded as applied."""
 
     def start(self) -> None:
         """Begin an incarnation."""
@@ -118,15 +118,14 @@ class Copy:
         return PeerId(next((peer for peer, each in enumerate(self._survivors) if each.is_member(member)), lost))
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`."""
         self.has_passed_barrier = True
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`. The next Barrier follows at `barrier_us`."""
+        """Do nothing: the next Barrier follows at `barrier_us`."""
 
 
 class Rerun:
-    """The survivors as a cluster. One that is not current stays stopped."""
+    """Runs the survivors as a cluster. A survivor that is not current stays stopped."""
 
     def __init__(self, survivors: Sequence[Survivor], progress: Progress) -> None:
         self.copies = [Copy(PeerId(me), survivors, progress) for me in range(len(survivors))]
@@ -148,7 +147,7 @@ class Rerun:
         return [voter for voter in self.configuration.voters if any(each.is_member(voter) for each in disks)]
 
     def run(self) -> bool:
-        """Return True once a Barrier has executed, or False when nothing more will."""
+        """Return True once a Barrier has executed, or False once nothing more executes."""
         for copy in self._running.values():
             self._link(copy)
         while not any(each.has_passed_barrier for each in self.copies):

@@ -28,10 +28,10 @@ class Survivor(NamedTuple):
     disk: str
     incarnation: int
     founding: Configuration | None
-    """As for `Engine`."""
+    """The configuration of epoch 0, or None if the replica joined later."""
     log: LogView
     is_current: bool = True
-    """False if it may have lost votes. It then counts for no quorum."""
+    """False if the disk may have lost votes. It then counts for no quorum."""
 
     @property
     def substituted(self) -> dict[bytes, str]:
@@ -39,7 +39,7 @@ class Survivor(NamedTuple):
         return self.log.substituted if isinstance(self.log, CombinedRecords) else {}
 
     def is_member(self, member: Member) -> bool:
-        """True if it is the disk of that voter."""
+        """True if this is the disk of `member`."""
         return member.disk == self.disk if member.disk else self.founding is not None and member.name == self.name
 
 
@@ -110,12 +110,12 @@ class _Directory(NamedTuple):
 
     @property
     def rank(self) -> tuple[str, str, Path]:
-        """Its place among the survivors, whatever the order of the arguments."""
+        """The key that sorts the survivors, so that the order of the arguments does not matter."""
         return self.identity.replica, self.identity.disk, self.path
 
     @property
     def met(self) -> set[str]:
-        """The disks to which it has had a link. An older identity has no `life`, and only peers that it has met."""
+        """The disks to which this replica has had a link. An older identity, without `life`, lists no other disks."""
         return {seen.disk for seen in self.identity.peers.values() if not (seen.is_disk_only and self.identity.life)}
 
 

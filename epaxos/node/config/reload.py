@@ -13,7 +13,7 @@ RELOADED_LIMITS: Final = (
     *("connections", "client_reply_bytes", "client_output_bytes", "client_output_total_bytes", "memory_bytes"),
     "script_steps",
 )
-"""The limits that only the node of one replica enforces. The engine and the links keep those of their start."""
+"""The limits that a reload changes. The engine and the links keep the limits with which they started."""
 
 
 class LiveConfig:
@@ -22,7 +22,7 @@ class LiveConfig:
     def __init__(self, config: Config) -> None:
         self.config = config
         self.has_failed = False
-        """True from a reload that was refused until one succeeds."""
+        """True after a refused reload, until a reload succeeds."""
         self.difference = ""
         """How the file differs from the users and passwords in use, or an empty text."""
         self._followers: list[Callable[[Config], None]] = []
@@ -49,7 +49,7 @@ class LiveConfig:
 
 
 def reloaded(old: Config, new: Config) -> Config:
-    """Return `old` with the settings of `new` that need no restart. Raises ConfigError if none may be taken."""
+    """Return `old` with the settings of `new` that need no restart. Raises ConfigError if the reload is refused."""
     if new.cluster != old.cluster:
         raise ConfigError(f"the file is that of cluster {new.cluster!r}, not of {old.cluster!r}")
     if (old.users or old.password) and not (new.users or new.password):
@@ -87,7 +87,7 @@ def differences(old: Config, new: Config) -> list[str]:
 
 
 def _user_differences(old: UserConfig, new: UserConfig) -> Iterator[str]:
-    """New rights are spelled out: a file that was cut before `prefixes` is valid, and gives the user all keys."""
+    """Describe a user's changes. Rights are spelled out, since a file cut off before `prefixes` grants all keys."""
     if _differing(old, new, "role prefixes"):
         keys = ", ".join(repr(each.decode(errors="backslashreplace")) for each in new.prefixes) or "all keys"
         yield f"user {new.name} now has the role {new.role} for {keys}"
@@ -96,6 +96,6 @@ def _user_differences(old: UserConfig, new: UserConfig) -> Iterator[str]:
 
 
 def _differing(old: Any, new: Any, names: str = "") -> list[str]:
-    """Return those of these fields, by default of all, in which two dataclasses differ."""
+    """Return the fields among `names`, or among all fields, in which two dataclasses differ."""
     compared = names.split() or [each.name for each in fields(old)]
     return [name for name in compared if getattr(old, name) != getattr(new, name)]

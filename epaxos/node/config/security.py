@@ -18,7 +18,7 @@ PEER_MODES: Final = ("required", "optional", "off")
 CLIENT_MODES: Final = ("mutual", *PEER_MODES)
 SECRET_BYTES_MAX: Final = 4096
 PEER_KEY_BYTES_MIN: Final = 32
-"""Whoever reaches a peer port can test guesses of the key, at any speed."""
+"""The key must be long, since whoever reaches a peer port can test guesses offline."""
 PREFIXES_MAX: Final = 64
 PREFIX_BYTES_MAX: Final = 256
 _CA: Final = "ca.crt"
@@ -26,7 +26,7 @@ _CA: Final = "ca.crt"
 
 @dataclass(frozen=True)
 class Secret:
-    """A password or key, or its source. It is read when first needed: a client cannot read those of other users."""
+    """A password or key, or its source. It is read on first use, since a client cannot read other users' secrets."""
 
     text: bytes = field(default=b"", repr=False)
     file: Path | None = None
@@ -68,12 +68,12 @@ class UserConfig:
 
     name: str
     role: str
-    """One of `ROLES`. Each includes the ones before it."""
+    """One of `ROLES`. Each role includes the roles before it."""
     password: Secret
     next_password: Secret | None = None
     """A second password that replicas accept, while clients move to it."""
     prefixes: tuple[bytes, ...] = ()
-    """Its keys and channels begin with one of these. Without any, it has all."""
+    """The user may use only keys and channels that begin with one of these. Without prefixes, it may use all."""
 
     @property
     def passwords(self) -> list[bytes]:
@@ -81,13 +81,13 @@ class UserConfig:
         return [each.value for each in (self.password, self.next_password) if each is not None]
 
     def includes(self, other: UserConfig) -> bool:
-        """True if it has all rights of another user."""
+        """True if this user has all the rights of `other`."""
         has_keys = not self.prefixes or all(each.startswith(self.prefixes) for each in other.prefixes or [b""])
         return has_keys and ROLES.index(self.role) >= ROLES.index(other.role)
 
     @property
     def is_free(self) -> bool:
-        """True if it may read and write every key."""
+        """True if the user may read and write every key."""
         return self.role != "read" and not self.prefixes
 
     @property

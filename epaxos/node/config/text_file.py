@@ -1,4 +1,4 @@
-"""The text of a file as editors and spreadsheets save it, and TOML in it with errors that say what to do."""
+"""Decodes a text file as editors and spreadsheets save it, and parses TOML with errors that say what to do."""
 
 import io
 import json

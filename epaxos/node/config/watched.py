@@ -1,4 +1,4 @@
-"""Whether the file of a running replica still has the users and passwords that the replica uses."""
+"""Detects that the file of a running replica has other users or passwords than the replica uses."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -17,7 +17,7 @@ _UNKNOWN: Final = b"\0unknown\0"
 
 
 class WatchedFile:
-    """A configuration with its password files.
+    """Compares a configuration file and its password files with the configuration in use.
 
     Only regular files are compared. A pipe gives its password once, and a file may have been deleted on purpose.
     """
@@ -28,13 +28,13 @@ class WatchedFile:
         self._data = b""
         self._secrets: dict[Secret, bytes] = {}
         self._logins: dict[str, _Login] | None = None
-        """Those of `_data` and `_secrets`. Parsing delays commands, so it waits for a change of either."""
+        """The logins in `_data` and `_secrets`. Parsing delays commands, so it is repeated only if those change."""
 
     def difference(self, used: Config) -> str:
         """Say how the files differ from the users and passwords in use, or return an empty text. It blocks."""
         try:
             found = self._read()
-        except (ConfigError, ValueError) as error:  # the latter for a number that is too long to print
+        except (ConfigError, ValueError) as error:  # ValueError: a number is too long to print
             return f"the file is invalid, so a reload or a restart would fail: {redacted(str(error))}"
         if found is None:
             return ""
@@ -65,7 +65,7 @@ class _Login(NamedTuple):
     passwords: list[bytes]
 
     def fits(self, used: _Login) -> bool:
-        """True unless it is known to differ from the login in use."""
+        """True unless this login is known to differ from the login in use."""
         if (self.role, self.prefixes, len(self.passwords)) != (used.role, used.prefixes, len(used.passwords)):
             return False
         return all(new in (old, _UNKNOWN) for new, old in zip(self.passwords, used.passwords, strict=True))

@@ -1,4 +1,4 @@
-"""Opens a replica inside a program, under trio, asyncio or threads. Begin with `opening`, which has `open_replica`.
+"""Opens a replica inside a program, under trio, asyncio or threads. Begin with `open_replica` in `opening.py`.
 
-`kv/`, `objects/` and `sqlite/` build on this package, and it imports none of them.
+The files `*_port.py` answer on such a replica's client port: `admin_port.py` takes the connections.
 """

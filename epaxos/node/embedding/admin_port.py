@@ -1,10 +1,10 @@
-"""The admin port: the few Redis commands that `epaxos status` and its relatives send.
+"""The admin port: a small Redis server for `epaxos status`, `epaxos members` and similar commands.
 
-It is the client port of an embedded replica, and that of any replica while it serves no clients: a learner, a replica
-that restores, and one that leaves the cluster. Such a replica only reports on itself. It refuses every other command
-with its reason and closes the connection, so that a client behind a load balancer connects to another replica.
+It is the client port of an embedded replica. It also stands in for the Redis server while a replica takes no clients:
+as a learner, during a restore, or while it leaves the cluster. It then only reports on the replica. It refuses every
+other command with the reason and closes the connection, so that a load balancer tries another replica.
 
-At an object, SQLite or a plain log that takes clients, it passes the commands of `connect` to `object_port.py`.
+With `clients=True`, it passes the commands of `connect` to `object_port.py`.
 """
 
 import re
@@ -33,15 +33,15 @@ from epaxos.runtime.nursery import bare_nursery
 
 CONNECTIONS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 1 << 16
-"""The longest command. The largest change of the local reads fits."""
+"""The size of the longest admin command. The largest change of the local reads fits into it."""
 REQUEST_S: Final = 10.0
 """A connection is closed if it takes longer to send a command and read the reply."""
 WRITES_TOGETHER: Final = 64
 READS_TOGETHER: Final = 8
-"""The most calls of one connection that are taken before the engine and other connections get a turn.
+"""The most calls of one connection that are started before the engine and other connections get a turn.
 
-With a turn after each, every call would get a batch of its own. Without a bound, one worker's thousand queries would
-run in one turn. A read may run in the turn that takes it, whereas a write waits for a quorum.
+With a turn after each call, every call would get a batch of its own. Without a limit, one worker's thousand queries
+would run in one turn. Reads have the lower limit, since a read may run at once, whereas a write waits for a quorum.
 """
 
 _ARRAY: Final = re.compile(rb"\*([1-9]\d{0,8})\r\n")
@@ -52,14 +52,14 @@ _UNKNOWN: Final = admin.error(
 _NO_CLIENTS: Final = admin.error("this replica takes no calls: open it with `clients=True`")
 _TOO_LARGE: Final = b"-REJECTED too_large: the call is above limits.batch_bytes: not applied\r\n"
 _REPORTS: Final = (b"status", b"members", b"metrics", b"unordered")
-"""A native client sends `UNORDERED` before `MEMBERS`, and ignores its reply. A refusal would end the connection."""
+"""The subcommands that every replica answers. A refusal of `UNORDERED` would end a native client's connection."""
 _SERVED: Final = (DescribedMachine, PlainLog)
 
 _Consume = Callable[[list[bytes], UserConfig], Awaitable[bytes]]
 
 
 class _Calls(Interface):
-    """`port.ObjectPort`, which a replica of the key-value store need not import."""
+    """The part of `ObjectPort` that this port uses. A replica of the key-value store need not import that class."""
 
     owes_replies: Callable[[], bool]
 
@@ -71,7 +71,7 @@ class _Calls(Interface):
 
 
 def _port_of(driver: Driver) -> _Calls | None:
-    """Return the port that `clients=True` has given to the machine. A program's own machine has none."""
+    """Return the machine's `ObjectPort`, which `clients=True` has set, or None."""
     return getattr(driver.machine, "port", None) if isinstance(driver.machine, _SERVED) else None
 
 
@@ -93,9 +93,9 @@ async def serve_admin(live: LiveConfig, driver: Driver, listeners: Sequence[trio
 
 
 class AdminPort:
-    """Answers admin commands. Unless the replica `is_embedded`, another server has its clients while it takes any.
+    """Answers admin commands. Unless the replica `is_embedded`, it serves only while the Redis server does not.
 
-    A Sentinel passes `find_master`. It answers that question here too, since a refusal would stop some clients.
+    In Sentinel mode, `find_master` answers `GET-MASTER-ADDR-BY-NAME` here too, since a refusal would stop some clients.
     """
 
     def __init__(
@@ -111,17 +111,17 @@ class AdminPort:
         self._object = _port_of(driver)
         self._bytes_max = REQUEST_BYTES_MAX + (0 if self._object is None else driver.config.limits.batch_bytes)
         self._replies = replies = set[_Replies]()
-        if self._object is not None:  # it outlives the incarnation, so it must not refer to `self`
+        if self._object is not None:  # that port outlives the incarnation, so it must not refer to `self`
             self._object.owes_replies = lambda: any(each.are_due for each in replies)
         self.reload(driver.config)
 
     def reload(self, config: Config) -> None:
-        """Take the users of a configuration. A connection whose user has lost a right ends at its next command."""
+        """Load the users of a configuration. A connection whose user has lost a right ends at its next command."""
         self.users = Users(config.password, config.users, self._log, config.next_password)
         self._clients["max"] = CONNECTIONS_MAX if self._object is None else config.limits.connections
 
     def bound(self, room: int) -> None:
-        """Take no more clients than this until the next reload, since the process may open no more files."""
+        """Lower the limit on connections to `room` until the next reload, since the process has no more files."""
         self._clients["max"] = min(self._clients["max"], room)
 
     def room(self) -> int:
@@ -143,7 +143,7 @@ class AdminPort:
                         self._replies.add(replies := _Replies(admitted, nursery))
                         at_end.callback(self._replies.remove, replies)
                         consume = at_end.enter_context(self._object.consuming() if self._object else nullcontext())
-                        with suppress(trio.BrokenResourceError, trio.TooSlowError):  # the replies that are due still go
+                        with suppress(trio.BrokenResourceError, trio.TooSlowError):  # still send the due replies
                             await self._converse(admitted, replies, consume, remote_address(stream))
         finally:
             self._clients["connected"] -= 1
@@ -154,7 +154,7 @@ class AdminPort:
         user, received = self.users.anonymous, bytearray()
         fails_over = self._find_master is not None  # as `context.Client.fails_over` at the gateway
         while True:
-            if not (args := _take_command(received)):  # a deadline for each command of a burst would cost much
+            if not (args := _take_command(received)):  # set a deadline only to wait: one for each command costs much
                 with trio.fail_after(REQUEST_S):
                     while not (args := _take_command(received)):
                         bytes_max = REQUEST_BYTES_MAX if user is None else self._bytes_max
@@ -188,13 +188,13 @@ class AdminPort:
                 await replies.start(partial(self._object.answer, args, user), together)
                 continue
             elif consume is not None and args[0] == b"LOG":
-                reply = await consume(args, user)  # one at a time, so that a connection holds one page
+                reply = await consume(args, user)  # one at a time: a connection holds at most one page
             else:
                 reply = self._answer(args)
             await replies.add(reply)
 
     def _refusal(self, user: UserConfig | None) -> bytes:
-        """Return the reply to a command that the replica cannot take now, or nothing if it takes commands."""
+        """Return the error reply for a command that this port cannot take now, or b"" if it takes commands."""
         why = self._membership.why_not_serving()
         if not why and self._is_embedded:
             return b""
@@ -216,18 +216,18 @@ class AdminPort:
 
 
 class _Replies:
-    """Sends the replies of one connection in order, while up to `WINDOW` of its calls run side by side."""
+    """Sends the replies of one connection in order, while up to `WINDOW` of its calls run concurrently."""
 
     def __init__(self, stream: trio.abc.Stream, nursery: trio.Nursery) -> None:
         self._stream = stream
         self._nursery = nursery
         self._room = trio.Semaphore(WINDOW)
         self._due: deque[list[bytes]] = deque()
-        """A list for each reply that is not being sent yet. It is empty until the reply is known."""
+        """A slot for each reply that is not being sent yet. The slot is an empty list until the reply is known."""
         self._is_sending = False
         self._sent = trio.lowlevel.ParkingLot()
         self.load = 0.0
-        """The calls that have started since other tasks last ran, as a share of those that may."""
+        """The calls that have started since other tasks last ran, as a share of the limit (`WRITES_TOGETHER`)."""
 
     @property
     def are_due(self) -> bool:
@@ -246,7 +246,7 @@ class _Replies:
         self._nursery.start_soon(self._answer, call, self._due[-1])
 
     async def add(self, reply: bytes) -> None:
-        """Queue a reply, and wait until it is sent, so that a client that does not read gets no more."""
+        """Queue a reply, and wait until it is sent. So a client that does not read cannot pile up replies."""
         await self._room.acquire()
         self._due.append([reply])
         self._nursery.start_soon(self._send)
@@ -280,7 +280,7 @@ class _Replies:
 
 
 def _is_report(args: list[bytes]) -> bool:
-    """True for the commands that every replica answers. A replica that leaves may be making that change itself."""
+    """True for a command that even a replica without clients answers. A leaving voter may run its own removal."""
     match [arg.lower() for arg in args]:
         case [b"epaxos", b"change", _] | [b"epaxos", b"change", _, b"cancel"]:
             return True
@@ -299,7 +299,7 @@ def _count_commands(received: bytearray) -> int:
 
 
 def _take_command(received: bytearray) -> list[bytes]:
-    """Remove the first command and return its arguments, or none if it is incomplete."""
+    """Remove the first command, and return its arguments. Return an empty list if it is incomplete."""
     head = _ARRAY.match(received)
     if head is None:
         return []

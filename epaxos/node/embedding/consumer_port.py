@@ -7,8 +7,8 @@
     LOG CHUNK                                     the next chunk of that snapshot
 
 A consumer asks for each page, and a connection has one request under way. So a slow consumer costs a replica one page
-and one reader, and nothing once its idle connection is closed. Each request has its whole position, so any connection
-can answer it. The connection only keeps the last `reader`, which saves the search for that position.
+and one reader, and nothing once its idle connection is closed. Each request carries the consumer's position, so any
+connection can answer it. A connection keeps its last reader only to save the search for that position.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ from epaxos.runtime import cbor
 
 LOG: Final = b"LOG"
 WAIT_S: Final = 5.0
-"""How long `READ` waits for an entry. The empty page shows the consumer that its replica is alive.
+"""How long `READ` waits for an entry. Then it returns an empty page, which shows that the replica is alive.
 
 With a shorter wait, the empty pages of hundreds of idle consumers would cost a replica more than its writes.
 """
@@ -47,13 +47,13 @@ def key_in(args: list[bytes]) -> bytes | None:
 
 
 class ConsumerConnection:
-    """What one connection has open."""
+    """The reader and the snapshot that one consumer's connection has open."""
 
     def __init__(self, holding_snapshots: set[ConsumerConnection]) -> None:
         self._holding_snapshots = holding_snapshots
         """The connections of this replica that hold a snapshot."""
         self._readers: dict[tuple[bytes | None, ...], LogReader] = {}
-        """The last reader, by the words of the request that would continue it."""
+        """At most one entry: the last reader, under the arguments of the request that would continue it."""
         self._chunks: deque[Callable[[], bytes]] = deque()
 
     def close(self) -> None:
@@ -92,7 +92,7 @@ class ConsumerConnection:
         try:
             first = await reader.poll(WAIT_S)
         except LogTruncated as error:
-            if error.only_repeats:  # the consumer would accept repeats for a replica that gives it nothing new
+            if error.only_repeats:  # do not make the consumer accept repeats from a replica that is stuck
                 _demand_progress(replica)
             raise
         if first is None and not reader._is_spent:
@@ -116,7 +116,7 @@ class ConsumerConnection:
 
 
 async def _page_from(entry: LogEntry | None, reader: LogReader) -> RemotePage:
-    """Return a page that begins with this entry, and has those that follow without a wait."""
+    """Return a page of `entry` and the following entries that can be read without waiting."""
     entries: list[LogEntry] = []
     left_bytes = PAGE_BYTES
     with suppress(EpaxosError):  # the next request meets the error again
@@ -128,7 +128,7 @@ async def _page_from(entry: LogEntry | None, reader: LogReader) -> RemotePage:
 
 
 def _demand_progress(replica: Replica) -> None:
-    """Raise Rejected if this replica's log may stand still while the cluster's grows. The consumer then moves on."""
+    """Raise Rejected if this replica may not be executing commands, so that the consumer tries another replica."""
     driver = replica.dispatcher.driver
     if why_not := driver.readiness.why_not():
         raise Rejected("no_quorum", why_not)

@@ -19,13 +19,13 @@ from epaxos.runtime import sigterm, threads
 from epaxos.runtime.bridge import Bridge, until
 
 _entered: Final[set[object]] = set()
-"""The blocks that have begun. A program may keep only the handle, and the garbage collector must not end its block."""
+"""Keeps the open blocks alive. A program may keep only the handle, and the garbage collector must not end its block."""
 
 
 class Opening[Blocking, Awaited]:
     """Runs a replica for a block: in the caller's event loop if that is trio, otherwise in a thread.
 
-    In that thread, a busy event loop of the program does not silence the replica.
+    With a thread of its own, the replica keeps answering while the program's event loop is busy.
     """
 
     def __init__[R](
@@ -37,7 +37,7 @@ class Opening[Blocking, Awaited]:
         for_threads: Callable[[Bridge[R]], Blocking],
         call_timeout_s: float = math.inf,
     ) -> None:
-        """The three functions make the handle that the block gets."""
+        """`for_trio`, `for_asyncio` and `for_threads` each make the handle for that kind of program."""
         self._call_timeout_s = call_timeout_s
         self._opening = opening
         self._for_trio = for_trio
@@ -105,7 +105,7 @@ class Opening[Blocking, Awaited]:
 
 @contextmanager
 def _thread[R](opening: Callable[[], AbstractAsyncContextManager[R]], call_timeout_s: float) -> Iterator[Bridge[R]]:
-    """Run a bridge for a block. The error that stopped the replica replaces that of a call which it interrupted."""
+    """Run a replica's thread for a block. If the replica fails, raise its error, not an interrupted call's."""
     bridge = Bridge("replica", opening)
     try:
         with threads.switching_often():

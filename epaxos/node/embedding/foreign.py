@@ -1,6 +1,6 @@
 """The handle of a replica that runs in a thread of its own, for programs with threads or asyncio.
 
-Both use the same classes. They differ in `run`, which returns either the result of a call or a coroutine for it.
+Both kinds of program use the same classes. Only `_run` differs: it returns a call's result, or a coroutine for it.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -23,7 +23,7 @@ class _Run(Interface):
 
 
 def _in_thread[T](bridge: Bridge[Any], function: Callable[[], T]) -> T:
-    """Call a function that does not wait, in the thread of the replica."""
+    """Call a plain function in the replica's thread, and return its result."""
 
     async def call() -> T:
         return function()
@@ -34,7 +34,7 @@ def _in_thread[T](bridge: Bridge[Any], function: Callable[[], T]) -> T:
 def _waiting[**P, T](
     method: Callable[Concatenate[Replica, P], Awaitable[T]],
 ) -> Callable[Concatenate[SyncReplica, P], T]:
-    """Forward a method of `Replica` that is awaited."""
+    """Return a method that runs an async method of `Replica` in the replica's thread."""
 
     @blocks_on(method)
     def forward(self: SyncReplica, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -44,7 +44,7 @@ def _waiting[**P, T](
 
 
 def _immediate[**P, T](method: Callable[Concatenate[Replica, P], T]) -> Callable[Concatenate[SyncReplica, P], T]:
-    """Forward a method of `Replica` that does not wait."""
+    """Return a method that runs a plain method of `Replica` in the replica's thread."""
 
     @wraps(method)
     def forward(self: SyncReplica, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -97,7 +97,7 @@ class SyncReplica[Machine = Any]:
     ) -> T | bytes:
         """As `Replica.read`."""
         if callable(query):
-            # The outcome is opened here. The bridge would raise a value that is an exception, and end at SystemExit.
+            # Unwrap the outcome here, not in the bridge, which would raise a returned exception, or end at SystemExit.
             read = FunctionRead(query, reads)
             self._bridge.block(self._replica._function_reads.make, read, stale, retry_s)
             return read.result()
@@ -157,7 +157,7 @@ class SyncReplica[Machine = Any]:
 
 
 class _AsyncioReplica(SyncReplica):
-    """The handle for asyncio. Its methods return awaitables, and tell FastAPI and `mock` so by `__wrapped__`."""
+    """The handle for asyncio. Its methods return awaitables, which `__wrapped__` shows to FastAPI and `mock`."""
 
     @wraps(Replica.read)
     async def read(  # type: ignore[override]
@@ -225,7 +225,7 @@ class SyncSession:
             return self._bridge.block(call)
 
     async def _await_attempt(self, call: Callable[[], Awaitable[bytes]], number: int) -> bytes:
-        """Close the number only once the task has its outcome. If a cancellation drops that, the table still has it."""
+        """Close the number only once this task has the outcome, so that a retry after a cancellation still gets it."""
         self._session._awaits_receipt, has_outcome = True, False
         try:
             with self._attempt(number):
@@ -240,7 +240,7 @@ class SyncSession:
 
     @contextmanager
     def _attempt(self, number: int) -> Iterator[None]:
-        """Once the replica stops, the bridge rejects a call before the session sees it."""
+        """Apply the session's rules for Rejected to a call that the bridge rejects because the replica has stopped."""
         try:
             yield
         except Rejected as error:

@@ -1,7 +1,8 @@
 """Tells from a consumer's saved position whether it has handled all entries that were acknowledged at some moment.
 
-That moment is kept as a *mark*: the end of this replica's log, found with a quorum. A consumer need never reach the
-mark itself, since reads and refused commands lie between entries. So the test is whether its next entry is after it.
+That moment is kept as a *mark*: the position of the log's end, as found with a quorum. A consumer may never save the
+mark itself, since reads and refused commands lie between entries. So the test is whether its next entry is after the
+mark.
 """
 
 from collections.abc import Callable
@@ -16,12 +17,12 @@ from epaxos.node.consumer import origin_of
 from epaxos.node.replica import Replica
 
 IsGiven = Callable[[bytes], bool]
-"""Returns True if consumers get the entry with this payload. `follow` leaves out those without a call."""
+"""Returns True if consumers get the entry with this payload. An object's `follow` omits entries without a call."""
 _STEP_S: Final = 0.001
 
 
 def is_any(payload: bytes) -> bool:
-    """The `IsGiven` of `log`."""
+    """The `IsGiven` of a plain log, whose consumers get every entry."""
     return True
 
 
@@ -37,7 +38,7 @@ async def mark_if_behind(replica: Replica, is_given: IsGiven, saved: str, mark: 
             mark = await replica.position(key=key)
         if origin_in(saved) == here:
             entry = await _next_before(replica, is_given, saved, mark, key)
-        else:  # its place says nothing here, so only a second search for the end can end the wait for an entry
+        else:  # the position is from another disk, so it cannot be compared with the mark: read to the end
             entry = await _next_of_all(replica, is_given, saved, key)
         return mark if entry is not None and place_in(entry.position) <= place_in(mark) else ""
     raise Rejected("no_quorum", "this replica has not found the end of the log in time: see `epaxos status`")
@@ -62,7 +63,7 @@ async def _next_of_all(replica: Replica, is_given: IsGiven, saved: str, key: byt
 
 
 def origin_in(text: str) -> Origin | None:
-    """Return what a position belongs to, or None for the start."""
+    """Return the `Origin` of a position, or None for the start of the log."""
     if not text:
         return None
     position = Position.parse(text)

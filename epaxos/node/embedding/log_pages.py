@@ -1,7 +1,7 @@
 """The form in which a replica sends entries of its log to `connect`, as the reply to `LOG READ` (`consumer_port.py`).
 
 A page is a CBOR map. It has the entries as columns, by the names of their fields, since a map for each entry would cost
-more than reading it from the disk. A column whose values are all equal has only one.
+more than reading it from the disk. A column of equal values has only one item.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ from epaxos.errors import LogTruncated
 from epaxos.runtime import cbor
 
 _ATTRIBUTES: Final = ("id", "checkpoint", "offset", "refused", "machine_version", "reply", "_lacks_result", "_origin")
-"""The fields of a `LogEntry` beside those of its tuple."""
+"""The attributes of a `LogEntry` that are not fields of its tuple."""
 _TUPLES: Final = ("keys", "_origin")
 
 
@@ -50,7 +50,7 @@ def _entries(columns: dict[str, list[Any]]) -> list[LogEntry]:
 
     entries = [*map(tuple.__new__, repeat(LogEntry), zip(*map(whole, LogEntry._fields), strict=True))]
     for name in _ATTRIBUTES:
-        if columns[name] != [getattr(LogEntry, name, None)]:  # the class has the usual value
+        if columns[name] != [getattr(LogEntry, name, None)]:  # else the default of the class is right
             deque(map(setattr, entries, repeat(name), whole(name)), maxlen=0)
     return entries
 

@@ -1,9 +1,9 @@
-"""The commands of `connect` on the client port. Sessions and probes are those of the native client.
+"""Answers the commands of `connect`: calls of objects, SQLite and plain logs, with their sessions and probes.
 
-A call arrives as data. The replica decodes it, and proposes it as its own: with its keys, its time and its release. So
-a client reaches only marked methods, and can put nothing into the log that the class of the replicas does not accept.
-The statements of a `SqliteMachine` come the same way. A program must ask for all this with `clients=True`, since the
-client port of a released program could not change its state.
+A call arrives as data. The replica decodes it, and proposes it with its own choice of keys, time and release. So a
+client reaches only methods with `@reads` or `@writes`, and can put nothing into the log that the replicas' class does
+not accept. The statements of a `SqliteMachine` come the same way. A program must opt in with `clients=True`, since
+without that its client port cannot change its state.
 
 A worker's concurrent calls of an object, and its appends, come as one request (`client/shared_calls.py`).
 """
@@ -35,26 +35,26 @@ from epaxos.node.security.users import no_permission
 INVOKE: Final = b"INVOKE"
 """`INVOKE call signature read|stale|write`. A write comes inside `EPAXOS CALL`.
 
-The call of a write may have a fourth item: what its worker finds `readable` in the result.
+The call of a write may have a fourth item: the types that its worker can decode in the result (`readable`).
 """
 WAIT: Final = b"WAIT"
-"""`INVOKE WAIT mark`, which is `await_change`."""
+"""`INVOKE WAIT mark`, which runs `await_change`."""
 SQL: Final = b"sql"
 """The signature of a call that is for a `SqliteMachine`."""
 SEVERAL: Final = b"several"
 """The signature of a call that is a CBOR array of `[call, signature]`.
 
-At an object these calls become one command, which a worker sends in a wide session if it writes. At a plain log each is
-an entry, under the request's number and those that follow.
+At an object these calls become one command, which a worker sends in a wide session if it writes. At a plain log each
+call becomes an entry, and the entries get consecutive numbers of the session, from the request's number on.
 """
 NO_EFFECT: Final = "NOEFFECT"
-"""The code of the reply to a write whose number is used up, and has had no effect. A reason for that may follow."""
+"""The error code for a write whose number is used up without an effect. A reason may follow the code."""
 _GRACE_S: Final = 1.0
-"""The port gives up this much later than the engine, which alone knows whether a command was proposed."""
+"""The port times out this much later than the engine, since only the engine knows if a command was proposed."""
 
 
 class Handler(Interface):
-    """Makes one attempt at the call of a client, and returns the reply."""
+    """Makes one attempt at a client's call, and returns the reply. Objects, SQLite and plain logs each have one."""
 
     @property
     def replica(self) -> Replica:
@@ -62,7 +62,7 @@ class Handler(Interface):
 
     @property
     def opener(self) -> Opener:
-        """What opens the sessions of clients."""
+        """The object that opens the sessions of clients."""
 
     async def read(self, call: bytes, signature: bytes, *, stale: bool) -> bytes:
         """Run a call that only reads."""
@@ -72,7 +72,7 @@ class Handler(Interface):
 
 
 class ServedMachine(DescribedMachine):
-    """A machine of `open_replica` that has a handle of its own, and can take the calls of `connect`."""
+    """A machine that `open_replica` wraps in a special handle, and that can take the calls of `connect`."""
 
     port: ObjectPort | None = None
     """Set by `open_replica` if the replica takes clients. `admin_port.py` finds it here."""
@@ -97,18 +97,18 @@ class ObjectPort:
     """Answers the clients of one replica, through all of its incarnations."""
 
     def __init__(self, is_given: IsGiven | None = None) -> None:
-        """Without `is_given`, workers cannot read the log."""
+        """`is_given` selects the entries that workers get from the log. Without it, they cannot read the log."""
         self._is_given = is_given
         self._holding_snapshots: set[ConsumerConnection] = set()
         self.handler: Handler | None = None
-        """None before the replica's block has begun, and from the beginning of its stop."""
+        """None until the replica's block has begun, and again once its stop has begun."""
         self.owes_replies: Callable[[], bool] = lambda: False
-        """That of the present incarnation's `AdminPort`."""
+        """Returns True while the present incarnation's `AdminPort` has a reply to send."""
 
     async def drain(self) -> None:
         """Refuse further calls, and wait until those under way have their replies.
 
-        A worker would ask another replica for a lost reply, but it may know none, and a session keeps no large result.
+        A worker could ask another replica for a lost reply. But it may know no other, and sessions drop large results.
         """
         self.handler = None
         with trio.move_on_after(DRAIN_S):
@@ -116,7 +116,7 @@ class ObjectPort:
                 await trio.sleep(DRAIN_STEP_S)
 
     def takes(self, args: list[bytes]) -> bool:
-        """True for the commands of `answer`."""
+        """True for a command that `answer` handles."""
         return args[0] in (INVOKE, b"EXISTS", b"INFO") or args[:2] in ([b"EPAXOS", b"CALL"], [b"EPAXOS", b"SESSION"])
 
     def why_forbidden(self, args: list[bytes], user: UserConfig) -> str:
@@ -124,7 +124,7 @@ class ObjectPort:
         return "a user with prefixes cannot call an object, whose keys limit no method" if user.prefixes else ""
 
     async def answer(self, args: list[bytes], user: UserConfig) -> bytes:
-        """Return the reply to a command that it `takes`."""
+        """Return the reply to a command for which `takes` is True."""
 
         async def in_time(handler: Handler) -> bytes:
             with trio.move_on_after(handler.replica.config.limits.request_timeout_ms / 1e3 + _GRACE_S):
@@ -186,7 +186,7 @@ def calls_in(call: bytes, signature: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def _own_session(handle: bytes, user: UserConfig) -> SessionId:
-    """Handles can be guessed, so a user with prefixes has its tag in those of its sessions. Raises Rejected."""
+    """Parse a session's id. Raises Rejected if a user with prefixes names a session of another user."""
     session = SessionId.parse(handle.decode())
     if not user.is_free and session.tag != user.tag:
         raise Rejected("session_closed", "this user has no such session")

@@ -1,4 +1,4 @@
-"""`open_replica`: a replica of a state machine that works on bytes, or of a plain log."""
+"""`open_replica`, which runs a replica of a state machine, or a plain log, inside a program."""
 
 import logging
 import random
@@ -70,16 +70,16 @@ def open_replica(
     `replace_member` has promoted it. A `read_replica` stays a learner: its block begins when it has caught up, and it
     serves only stale reads, `log` and `snapshot`. `source` names the one replica that a learner copies from.
 
-    `clock_device` is a PTP device with the time of the host, such as `/dev/ptp_kvm`. That of `ptp_kvm` keeps
-    `local_reads` safe in a virtual machine that may be paused. No other is known to.
+    `clock_device` is a PTP device with the time of the host, such as `/dev/ptp_kvm`. Only the device of `ptp_kvm` is
+    known to keep `local_reads` safe in a virtual machine that may be paused.
 
     Under asyncio or `with` the replica has a thread. It then lowers `sys.getswitchinterval()` to about 0.5 ms for the
     block, unless the program has set another value. It changes nothing else of the interpreter. With a large state,
     `gc.freeze()` helps once the block is entered.
 
     When the block ends, every waiting call has its outcome, acknowledged commands are on disk, and no task or thread is
-    left. A machine with `save` has got a snapshot first, so that edited code need not replay them. If the program
-    has no handler of SIGTERM, that signal waits for the snapshot too.
+    left. A machine with `save` takes a last snapshot, so that edited code need not replay any command. Unless the
+    program handles SIGTERM itself, that signal waits for the snapshot too.
 
     Raises TypeError if `machine` is not a state machine, ConfigError for an unknown name, peer or address, and
     StorageError if the directory cannot be used. The block raises StorageError or MachineError if the replica had to
@@ -93,7 +93,7 @@ def open_replica(
             live = config if isinstance(config, LiveConfig) else LiveConfig(Config.of(config))  # `epaxos run` reloads
             _check(cluster := live.config, name, machine, data, delays_us or (), admin=admin or clients)
             events = log if isinstance(log, Log) else stack.enter_context(closing(_event_log(cluster, name, log)))
-            failure_log = stack.enter_context(ExitStack())  # it ends after the replica, and before the log
+            failure_log = stack.enter_context(ExitStack())  # closes after the replica, and before the event log
             setup = Setup(
                 name=name,
                 data=data,
@@ -122,7 +122,8 @@ def open_replica(
             try:
                 yield replica
             except BaseException as error:
-                # A replica that fails cancels the block. A command passes its own `Log`, and prints the error.
+                # A failing replica cancels the block, so log its error. The command line has its own `Log`, and prints
+                # it.
                 if not isinstance(error, Exception) and events is not log:
                     failure_log.enter_context(_logging_failure(events))
                 raise
@@ -140,7 +141,7 @@ def _is_plain_log(machine: object) -> bool:
 
 
 def _give_port(port: ObjectPort | None, machine: Machine) -> None:
-    """Connect a new machine to the calls of `connect`. There is a `port` if the program has asked for `clients`."""
+    """Give a new machine the `port` for the calls of `connect`. It is None unless the program passed `clients`."""
     if isinstance(machine, ServedMachine):
         machine.port = port
     elif isinstance(port, PlainLogPort):
@@ -148,7 +149,7 @@ def _give_port(port: ObjectPort | None, machine: Machine) -> None:
     elif port is not None:
         raise TypeError("`clients` is for a plain log or epaxos.SqliteMachine: a worker cannot be trusted to name keys")
     if getattr(machine, "port", None) is not None:
-        threads.reserve(doorman.THREAD)  # the port's task may first run after the block has begun
+        threads.reserve(doorman.THREAD)  # reserve it now: the port's task may start only after the block has begun
 
 
 @contextmanager
@@ -162,7 +163,7 @@ def _logging_failure(events: Log) -> Iterator[None]:
 
 
 def _check(cluster: Config, name: object, machine: object, data: object, peers: Iterable[str], *, admin: bool) -> None:
-    """A wrong argument or a missing secret ends the start before the data is opened."""
+    """Raise for a wrong argument or a missing secret, before the data directory is opened."""
     if not isinstance(name, str):
         raise TypeError(f"name is that of a replica in the cluster's file, not {name!r}")
     if not hasattr(data, "open") and not isinstance(data, str):

@@ -23,7 +23,7 @@ _NOT_AN_APPEND: Final = "the replica runs a plain log: connect with epaxos.Plain
 
 
 class PlainLogPort(ObjectPort):
-    """The port of a plain log. An entry touches only its key, so a user's prefixes can apply."""
+    """The port of a plain log. Unlike a call of an object, an append can be held to a user's key prefixes."""
 
     def __init__(self) -> None:
         super().__init__(is_any)
@@ -71,13 +71,13 @@ class _Appender(NamedTuple):
             session.stamp(opaque_command(payload, writes=() if key is None else (key,)), number + at)
             for at, (key, payload) in enumerate(entries)
         ]
-        if signature != SEVERAL:  # it may share a submission with the appends of other workers
+        if signature != SEVERAL:  # a single append may be coalesced with those of other workers
             return await self.replica.dispatcher.ask(commands[0])
         await self._append_all(commands)
         return b""
 
     async def _append_all(self, commands: list[Command]) -> None:
-        """Raises Rejected only if no entry was added. After Unknown, the worker sends all again under their numbers."""
+        """Append entries. Raises Rejected only if none was added. After Unknown, the worker resends them all."""
         pieces = self.replica.dispatcher.pack_many(commands)
         for packed, _ in pieces:
             if isinstance(packed, Rejected):

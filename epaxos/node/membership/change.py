@@ -20,7 +20,7 @@ UNDECIDED: Final = "Keep all replicas running: the change may still happen. `epa
 
 
 class Plan(NamedTuple):
-    """The changes that one Stop makes. The empty plan changes nothing, and so settles an undecided change."""
+    """The changes that one Stop makes. The empty plan changes nothing, but settles a change of unknown outcome."""
 
     add: tuple[str, ...] = ()
     """The names of the learners to promote. A name that is also in `remove` replaces that voter's disk."""
@@ -29,7 +29,7 @@ class Plan(NamedTuple):
     protocol: str | None = None
     """The protocol to switch to, or None to keep the present one."""
     quorum: int | None = None
-    """The commit quorum of that protocol, if it is flexible. None means a majority."""
+    """The commit quorum of that protocol, if it lets the operator choose. None means a majority."""
     leases: LeaseChange | None = None
     """The change of the lease table, or None to keep it."""
 

@@ -1,6 +1,6 @@
-"""Gives its vote to an initial member that starts for the first time after a change of epoch.
+"""Promotes a *latecomer*: an initial member that starts for the first time after a change of epoch.
 
-Only an older cluster has such members: it may have begun with a majority.
+Only a cluster of an older release has latecomers, since it could begin with just a majority of its members.
 
 An empty directory votes only in epoch 0. Later it joins as a learner, since the peers that knew an earlier disk of its
 name may have left the cluster. But a program changes the epoch with one call of `local_reads`, perhaps before its last
@@ -23,13 +23,13 @@ from epaxos.node.membership.steps import Changes, Job
 from epaxos.node.observe.logger import Log
 
 LOOK_S: Final = 1.0
-"""The interval at which the voter of lane 0 looks for latecomers. Later lanes look less often, so they seldom race."""
+"""How often the voter of lane 0 looks for latecomers. Later lanes look less often, so that voters seldom race."""
 
 
 async def promote_latecomers(membership: Membership, changes: Changes, log: Log) -> None:
-    """Promote each latecomer that has caught up. Return when all voters have been met, since that stays so.
+    """Promote each latecomer that has caught up. Return once every voter has been met.
 
-    No operator waits for these changes, so each cause that holds one back is logged, once whatever its figures.
+    No operator waits for these changes, so each obstacle is logged: once, even if the numbers in its text change.
     """
     roster, logged = membership.roster, set[str]()
     while roster.newest is None or not all(each.disk for each in roster.others()):
@@ -37,7 +37,7 @@ async def promote_latecomers(membership: Membership, changes: Changes, log: Log)
         for learner in roster.learners():
             plan = Plan(add=(learner.name,), remove=(learner.name,))
             try:
-                for dry_run in (True, False):  # a change that waits would keep an operator's change out
+                for dry_run in (True, False):  # dry run first: a waiting change would block an operator's change
                     if membership.is_voter and membership.is_latecomer(learner):
                         await changes.carry_out(Job(plan, WAIT_S, dry_run=dry_run, is_automatic=True))
             except EpaxosError as error:  # the next round tries again

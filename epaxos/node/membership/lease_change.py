@@ -45,14 +45,14 @@ class LeaseChange(NamedTuple):
     """The prefixes that begin or cease to be read locally."""
 
     add: tuple[bytes, ...] = ()
-    """The prefixes to lease. One that is in the table already gets the new `holders`."""
+    """The prefixes to lease. A prefix that is already leased gets the new `holders`."""
     remove: tuple[bytes, ...] = ()
     holders: tuple[str, ...] = ()
-    """The names of the leaseholders of `add`. Without a name every voter holds them, future voters too."""
+    """The names of the leaseholders of `add`. If it is empty, every voter is a leaseholder, even a future voter."""
     lease_ms: int | None = None
-    """The length of all leases. None keeps that of the table, and derives that of a new table from the round trips."""
+    """The length of all leases. None keeps the present length, or derives a first length from the round trips."""
     removes_others: bool = False
-    """True if `add` is the whole list. Only `Replica.local_reads` sets it, so no word carries it."""
+    """True if `add` replaces the whole table. Only `Replica.local_reads` sets it, so `VERBS` has no word for it."""
 
     def __str__(self) -> str:
         parts = []
@@ -102,7 +102,7 @@ class LeaseChange(NamedTuple):
             raise ConfigError(reason)
 
     def warning(self, request_timeout_ms: int) -> str:
-        """Return the risk of this length of a lease for commands with that timeout, or an empty text."""
+        """Return a warning if a write could time out while it waits for such a lease to expire, or an empty text."""
         if not isinstance(self.lease_ms, int) or self.lease_ms < min(request_timeout_ms, _RETRIED_MS):
             return ""
         if self.lease_ms >= request_timeout_ms:
@@ -131,7 +131,7 @@ class LeaseChange(NamedTuple):
 
 
 def describe_leases(table: LeaseTable | None) -> str:
-    """Return the end of the log line of an epoch with this table, which is empty without one."""
+    """Return the text that describes a lease table in the event `epoch_entered`. It is empty without a table."""
     if table is None:
         return ""
     rows = [f"{shown(prefix)!r} at {' '.join(holders) or 'every voter'}" for prefix, holders in table.prefixes]

@@ -1,8 +1,8 @@
 """The first start on a restored directory: apply the backup, take a snapshot, and make the other members voters.
 
-The driver calls `apply_backup` before it starts the links, and `promote_members` afterwards. The replica serves no
-client before the last step. So restores on several hosts never give several serving clusters. Each step is a no-op on
-any other directory, and may be repeated after a crash.
+`incarnation.py` calls `apply_backup` before it starts the links, and `promote_members` afterwards. The replica serves
+no client before the last step. So restores on several hosts never give several serving clusters. Each step is a no-op
+on any other directory, and may be repeated after a crash.
 """
 
 import math
@@ -51,7 +51,7 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
     waiter, outcomes = trio.open_memory_channel[Outcome](1)
     while True:
         put(AskCheckpoint(waiter.send_nowait, RETRY_US, is_urgent=True))
-        if not isinstance(await outcomes.receive(), Rejected | Unknown):  # the log and the status tell of a failure
+        if not isinstance(await outcomes.receive(), Rejected | Unknown):  # the log shows any other error
             return
         await trio.sleep(STEP_S)
 

@@ -84,15 +84,15 @@ class Membership:
         self._servers = 0
         """The number of open `serving` blocks. The replica is drained only when there is none."""
         self._healths: dict[PeerId, tuple[object, PeerHealth]] = {}
-        """The last result of `health_of` for each peer, after the facts that it follows from. Each ping asks."""
+        """Caches `health_of`, which runs at each ping: for each peer, the inputs and the result of the last call."""
         self._waiting = trio.lowlevel.ParkingLot()
         self.entered_s = -math.inf
         """The trio time at which this incarnation last entered an epoch, or -inf if it has entered none."""
         self.restore_step = "applying the backup"
         """The current step of a restore, as a text for the status and the event log."""
         self.changes = 0
-        """The number of epochs entered in this incarnation, without those that a protocol began to change its
-        options, a leaseholder to return, or the voters to promote a latecomer."""
+        """The number of epochs entered in this incarnation, except automatic ones: for a protocol's change of options,
+        a leaseholder's return, or a latecomer's promotion."""
         self.promoted_s: dict[str, float] = {}
         """The trio time at which each latecomer was promoted, by its disk id."""
         protocols = tuple(name for name, spec in installed().items() if not spec.is_built_in)
@@ -127,12 +127,12 @@ class Membership:
         return REMOVED if any(disk == learner.disk for _, disk in past) else LEARNER
 
     def is_latecomer(self, learner: Peer) -> bool:
-        """True if a learner was started as the initial member of its name, and no disk of that member is known."""
+        """True if a learner was started as an initial member, and no disk is known for the voter of its name."""
         unmet = (each.name for each in self.roster.others() if not each.disk)
         return learner.report.expects_to_vote and self.role_of(learner) == LEARNER and learner.name in unmet
 
     def absent_learners(self) -> set[str]:
-        """Return the names of the learners that were connected, and are not now. One has no links while it loads."""
+        """Return the names of the learners that were connected, and are not now. A loading learner has no links."""
         roster = self.roster
         voters = roster.voters(roster.newest)
         gone = (peer for peer in roster.peers.values() if peer.inbound is None and peer not in voters)
@@ -226,7 +226,7 @@ class Membership:
         else:
             text += ": its file must list a running voter, at its present address"
         if self.roster.file.cluster_id:
-            advice = "leave out `cluster_id`, and move all directories aside"  # each one has stored that id
+            advice = "leave out `cluster_id`, and move all directories aside"  # each directory has stored that id
             return f"{text}. Only to bootstrap a new, empty cluster, {advice}"
         return text if self._joining.join or self._joining.read_replica else f"{text}. {_IF_LOST}"
 
@@ -291,7 +291,7 @@ class Membership:
         self._waiting.unpark_all()
         peers = (*self.roster.learners(), *self.roster.others()) if self._joining.source else ()
         named = [peer.id for peer in peers if peer.name == self._joining.source]
-        if named and named[-1] != self._source:  # a voter comes before a learner of the same name
+        if named and named[-1] != self._source:  # prefer a voter to a learner of the same name
             self._source = named[-1]
             self._put(PullFrom(self._source))
 
@@ -386,7 +386,7 @@ def _reported(source: ReplicaHealth | Report) -> dict[str, Any]:
 def _is_automatic(before: Configuration, after: Configuration) -> bool:
     """True if a leaseholder has returned, or only the protocol's options have changed.
 
-    Quorum sizes are the choice of an operator.
+    The options of a flexible protocol are its quorum sizes, which only an operator changes.
     """
     if after.is_automatic:
         return True

@@ -51,7 +51,7 @@ class SharedSettings:
         return report._replace(settings=self._texts, passwords_key=self._key, passwords_mac=self._mac)
 
     def differences(self, peer: Peer) -> tuple[str, ...]:
-        """Return the names of the settings that differ at a peer. One that its report lacks does not differ."""
+        """Return the names of the settings that differ at a peer. A setting that its report lacks is not compared."""
         report = peer.report
         unequal = {each.partition("=")[0] for each in {*report.settings}.difference(self._texts)}
         names = tuple(filter(unequal.__contains__, self._values))

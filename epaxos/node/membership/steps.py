@@ -1,4 +1,4 @@
-"""Carries out a `Plan` at a voter: waits until it cannot cost the quorum, proposes its Stop, and awaits the new epoch.
+"""Carries out a `Plan` at a voter: waits until it is safe for the quorum, proposes its Stop, and awaits the epoch.
 
 The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a plan
 names, waits, drains the voters that leave, and reports progress.
@@ -37,9 +37,9 @@ START_S: Final = 15.0
 RESTART_S: Final = 600.0
 """How long a change waits for a learner that has disconnected. A learner has no links while it loads its snapshot."""
 DRAIN_S: Final = DRAIN_MAX_S + 2
-"""How long a change waits for the voters that it removes to drain their clients. A removed one cannot push back."""
+"""How long a change waits for leaving voters to drain. After its removal, a voter cannot push a popped element back."""
 STRAGGLERS_S: Final = 5.0
-"""How long a change waits for the other running voters if a quorum has entered the new epoch."""
+"""How long a change waits for the remaining voters, once a quorum has entered the new epoch."""
 ENTER_S: Final = 60.0
 """How long a change waits for a quorum to enter the new epoch. After that its outcome is `Unknown`."""
 LEASE_S: Final = 10.0
@@ -51,7 +51,7 @@ A script that starts a late site and replaces it cannot know whether the voters 
 JOBS_KEPT: Final = 16
 """The most jobs that are remembered for polling. The oldest one that is not active is dropped first."""
 _PASSING: Final = TRANSIENT | {"too_new"}
-"""While a cluster starts, `too_new` passes too: its version rises once a majority has met."""
+"""The reasons for Rejected that `declare_local_reads` retries. `too_new` ends once a new cluster's voters have met."""
 
 
 class Job(PatientWaiter):
@@ -79,7 +79,7 @@ class Job(PatientWaiter):
         self.asked_us = now_us()
         """See `Change.asked_us`."""
         self.deadline_s = self.began_s + timeout_s
-        """The trio time after which the job no longer waits for a failed precondition to pass, or for a late Stop."""
+        """The trio time after which the job stops waiting, for a precondition or for a late Stop."""
         self.lease_s = math.inf
         """The trio time at which a waiting job is given up. Each poll renews it, and a cancel sets it to -inf."""
         self.state = "waiting"
@@ -94,7 +94,7 @@ class Job(PatientWaiter):
         """The names of the plan's learners that have been connected at some time during this job."""
         self._progress = progress
         self._firsts: dict[str, tuple[float, int]] = {}
-        """For each task of `estimate`: the trio time at which it had the most work left, and that amount."""
+        """For each task of `estimate`: the trio time at which the most work was left, and that amount of work."""
 
     def say(self, text: str) -> None:
         """Set the progress message, and pass it to the callback if it has changed."""
@@ -114,15 +114,12 @@ class Job(PatientWaiter):
         return f", about {math.ceil(left * (now_s - began_s) / (first - left))} s left" if 0 < left < first else ""
 
     def reply(self, first: int, count: int, data: bytes) -> None:
-        """See `submission.Waiter`."""
         self._send_outcome.send_nowait(None)
 
     def fail(self, first: int, count: int, error: Rejected | Unknown) -> None:
-        """See `submission.Waiter`."""
         self._send_outcome.send_nowait(error)
 
     def after_deadline(self) -> Waiter:
-        """See `submission.PatientWaiter`."""
         return self
 
 
@@ -139,7 +136,7 @@ class Changes:
         self._jobs: dict[str, Job] = {}
         """The jobs of remote clients, by the token that the client chose, oldest first."""
         self.nursery: trio.Nursery | None = None
-        """The nursery for the jobs of remote clients. The driver sets it, and it is None unless the replica runs."""
+        """The nursery for the jobs of remote clients. `incarnation.py` sets it. It is None unless the replica runs."""
 
     # ---------------------------------------------------------------------------------------------- for remote clients
 
@@ -152,7 +149,7 @@ class Changes:
             self.nursery.start_soon(self._run, self._jobs[token])
 
     def poll(self, token: str, *, cancel: bool = False) -> dict[str, Any]:
-        """Return the state of a job, and renew or end its lease. Raises Unknown if there is none."""
+        """Return the state of a job, and renew its lease or `cancel` it. Raises Unknown for an unknown token."""
         job = self._jobs.get(token)
         if job is None:
             raise Unknown(f"this replica knows no such change: it may have restarted. {UNDECIDED}")
@@ -185,7 +182,8 @@ class Changes:
         try:
             return await self._change(job)
         except Rejected as error:
-            # Only after the whole wait: the operator may be moving that site, to a learner that has not called yet.
+            # A latecomer's promotion counts as success only after the whole wait. The operator may be moving that site
+            # to a learner that has not connected yet.
             if error.reason == "closed" or job.met or not self._was_promoted(job.plan, job.began_s - PROMOTED_S):
                 raise
         finally:
@@ -199,7 +197,7 @@ class Changes:
         return FailedPrecondition(f"the voters are promoting {self.active.plan.add[0]}", "busy", ENTER_S)
 
     def _was_promoted(self, plan: Plan, since_s: float) -> bool:
-        """True if a plan only replaces latecomers that were promoted since that time, and can mean no other learner."""
+        """True if a plan only replaces latecomers promoted since `since_s`, and no learner has their names."""
         membership, roster = self._membership, self._roster
         running = [peer for peer in roster.voters(roster.configuration) if peer.is_linked or peer is roster.me]
         promoted = {peer.name for peer in running if membership.promoted_s.get(peer.disk, -math.inf) >= since_s}
@@ -208,10 +206,10 @@ class Changes:
         return only_replaces and all(name in promoted and not self._candidates(plan, name) for name in plan.add)
 
     async def declare_local_reads(self, wanted: LeaseChange, timeout_s: float, *, dry_run: bool) -> None:
-        """Carry out a change that a program asks for at every start, and so at several replicas at once.
+        """Carry out a change of local reads that a program requests at every start, perhaps at several replicas.
 
-        A table that is in force needs no quorum. Otherwise the change is tried until `timeout_s` is over, since the
-        other replicas may still be starting. Raises as `carry_out`.
+        If that lease table is already in force, this needs no quorum. Otherwise the change is tried until `timeout_s`
+        is over, since the other replicas may still be starting. Raises as `carry_out`.
         """
         plan = Plan(leases=wanted)
         deadline_s = Job(plan, timeout_s).deadline_s
@@ -232,7 +230,7 @@ class Changes:
     async def _change(self, job: Job) -> None:
         """Check, drain and propose, and repeat that until the job's own Stop ends the epoch.
 
-        The empty plan is repeated too: the Stop that it loses to may be an old one, which this replica had missed.
+        The empty plan is repeated too, since it may have lost to an old Stop that this replica had missed.
         """
         await self._overcome(job, lambda: self._engine.preflight.check_own(self._roster.me.name))
         job.plan.check(self._current.names)
@@ -246,13 +244,13 @@ class Changes:
                 raise Rejected("busy", "another change came first, and this one was not made: see `epaxos members`")
             return None if is_made() else self._check(job)
 
-        repeat_until_s = math.inf  # or a voter whose link breaks in every drain could never be removed
+        repeat_until_s = math.inf  # bounds the repeats, or a voter whose link always breaks could never be removed
         while True:
             await self._overcome(job, check)
             if job.is_dry_run or self._is_in_force(job.plan) or is_made():
                 return
             if job.plan.remove:
-                job.state = "proposed"  # its client may lose the connection from here on
+                job.state = "proposed"  # from here on, the job goes on even if its client disconnects
                 await self._drain(job)
                 repeat_until_s = min(repeat_until_s, trio.current_time() + DRAIN_S)
                 undrained = self._undrained(job)
@@ -260,7 +258,7 @@ class Changes:
                 await self._overcome(job, check)
                 if is_made():
                     return
-                # A voter takes clients again if its link to this replica breaks. It could push no element back later.
+                # Drain again if a voter has resumed taking clients, as it does when its link to this replica breaks.
                 if self._undrained(job) - undrained and trio.current_time() < min(job.deadline_s, repeat_until_s):
                     continue
             following = self._following(job.plan)
@@ -293,7 +291,7 @@ class Changes:
             found = find()
             if found is None:
                 return
-            if kind != (found.reason, found.wait_s, len(job.met)):  # a late learner gets a wait of its own
+            if kind != (found.reason, found.wait_s, len(job.met)):  # a newly connected learner restarts the wait
                 kind, since_s = (found.reason, found.wait_s, len(job.met)), now_s
             may_wait = job.state == "waiting" and not job.is_dry_run
             wait_s = found.wait_s if may_wait else min(found.wait_s, WAIT_S)
@@ -313,7 +311,7 @@ class Changes:
             while busy := self._undrained(job):
                 job.say(f"draining the clients of {' '.join(sorted(busy))}")
                 await trio.sleep(STEP_S)
-        job.deadline_s += trio.current_time() - began_s  # the next check needs time for new reports of the voters
+        job.deadline_s += trio.current_time() - began_s  # draining does not count against the job's timeout
 
     def _leaving(self, job: Job) -> list[Peer]:
         return [peer for peer in self._roster.voters(self._current) if peer.name in job.plan.remove]
@@ -337,7 +335,7 @@ class Changes:
         deadline_us = now_us() + self._roster.file.limits.request_timeout_ms * 1_000
         self._put(Change(job, following, deadline_us, job.asked_us))
         error = await job.outcomes.receive()
-        if isinstance(error, Unknown) and job.plan.add:  # only these changes have a timeout of the caller's choice
+        if isinstance(error, Unknown) and job.plan.add:  # only a change that adds voters has a caller's timeout
             error = await self._await_late(job, following, error)
         if isinstance(error, Unknown):
             raise Unknown(f"{error}. {UNDECIDED}")
@@ -348,8 +346,8 @@ class Changes:
     async def _await_late(self, job: Job, following: Configuration, unknown: Unknown) -> Rejected | Unknown | None:
         """Return the outcome of a Stop whose deadline has passed, or `unknown` once the job can wait no longer.
 
-        The Stop itself gets no later deadline. It could then stay in the queue of a cut-off replica, and be proposed
-        long after its preflight check.
+        The Stop itself gets no later deadline. With one, it could wait at a cut-off replica, and be proposed long after
+        its preflight check.
         """
         while self.nursery is not None and trio.current_time() < min(job.deadline_s, job.lease_s):
             job.say(f"epoch {following.epoch} is not committed yet: keep all replicas running, and see `epaxos status`")
@@ -406,7 +404,7 @@ class Changes:
         return None
 
     def _candidates(self, plan: Plan, name: str) -> list[Peer]:
-        """Return the learners that a name may mean. A repeated `replace` must not bring the old disk back."""
+        """Return the learners with this name. A removed disk does not count for `replace`, which may be repeated."""
         named = [peer for peer in self._roster.learners() if peer.name == name and peer.report.peer]
         for role in (LEARNER, READ_REPLICA, *(() if name in plan.remove else (REMOVED,))):
             if found := [peer for peer in named if self._membership.role_of(peer) == role]:
@@ -424,7 +422,7 @@ class Changes:
             return FailedPrecondition(
                 f"{name} has disconnected: it loads its snapshot, or has stopped, or its link is down", wait_s=RESTART_S
             )
-        if not found and self._current.names == (name,):  # the file of such a learner names no replica to call
+        if not found and self._current.names == (name,):  # that learner's file would name no other replica to dial
             advice = f"list both machines under different names, and run `epaxos members replace {name} --with NAME`"
             return FailedPrecondition(
                 f"no learner {name} is connected. To move the only voter, {advice}", wait_s=START_S
@@ -451,7 +449,7 @@ class Changes:
         if not found[0].up:
             address, advice = found[0].report.peer, "check that address"
             for voter in self._roster.voters(self._current):
-                # A host name may have moved while its old machine runs. `Roster.addresses` does not dial it then.
+                # The host name may have moved while the old voter still runs. `Roster.addresses` then skips it.
                 if voter.up and voter.report.peer == address:
                     advice = (
                         f"the running voter {voter.name} has that address too. Give the learner another address, or "

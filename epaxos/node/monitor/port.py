@@ -1,4 +1,4 @@
-"""Opens the HTTP port of a replica. Without the setting `http`, no library for it is imported."""
+"""Opens the HTTP port of a replica. Without the setting `http`, the HTTP library is not even imported."""
 
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager

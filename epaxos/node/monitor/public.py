@@ -1,4 +1,4 @@
-"""The status for the HTTP port, which asks for no password. It has no key, and no text that may quote data."""
+"""The status as the HTTP port shows it. That port asks for no password, so it shows no key and no quoted data."""
 
 from typing import Any, Final
 
@@ -13,13 +13,13 @@ _PUBLIC: Final = frozenset(
         *("history.cause", "history.warning", "disk.advice", "memory.advice", "tls.peers", "tls.clients"),
     }
 )
-"""The fields whose texts hold only names, settings and this package's own words. So a new field starts out hidden."""
+"""The fields whose texts hold only names, settings and this package's own words. A new field is hidden by default."""
 
 
 def public_status(status: dict[str, Any]) -> dict[str, Any]:
     """Return a status with the same fields and numbers, in which every text outside `_PUBLIC` is `HIDDEN` or empty.
 
-    Each key of `observe.keys` goes by its place in that list, from 1.
+    Each key of `observe.keys` is replaced by its place in that list, from 1.
     """
     found = {field: _public(field, value) for field, value in status.items()}
     found["watched"] = {str(place): paths for place, paths in enumerate(status["watched"].values(), 1)}

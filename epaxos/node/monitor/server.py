@@ -23,12 +23,12 @@ from epaxos.runtime import threads
 
 REQUEST_BYTES_MAX: Final = 1 << 14
 REQUEST_S: Final = 5.0
-"""For the request to arrive, and again for the response to leave."""
+"""The time that a request gets to arrive, and again that a response gets to leave."""
 ACCEPT_EVERY_S: Final = 0.01
 READ_EVERY_S: Final = 0.1
 """These two pauses bound the CPU time that a flood of connections, or of single bytes, takes from the replica."""
 LOG_EVERY_S: Final = 60.0
-"""For each cause of a refusal."""
+"""The shortest interval at which each cause of a refusal is logged."""
 
 
 @contextmanager
@@ -71,7 +71,7 @@ class _Server:
         self._replica_thread = subject.thread
         self._log = log
         self._open: dict[trio.CancelScope, str] = {}
-        """The connections with their hosts, oldest first."""
+        """The host of each open connection, oldest first."""
         self._logged_s: dict[str, float] = {}
 
     async def accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 import trio
 
 CONNECTIONS_MAX: Final = 32
-"""Of the HTTP port. One more closes the oldest, so that idle connections cannot lock a probe out."""
+"""The most connections of the HTTP port. A further one closes the oldest, so idle clients cannot lock a probe out."""
 
 
 class Reporter(Protocol):
@@ -22,7 +22,7 @@ class Reporter(Protocol):
 
 
 class Subject:
-    """Made in the thread of the replica. Only that thread may call the methods of `replica`."""
+    """The replica that the port reports on. Create it in the replica's thread, which alone may call `replica`."""
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -17,7 +17,7 @@ from epaxos.node.observe.metrics import readiness_family
 from epaxos.runtime.long_calls import IN_A_CALL, long_call
 
 ANSWER_S: Final = 2.0
-"""A replica whose thread is busy for longer is not ready."""
+"""A replica counts as not ready if its thread does not answer within this time."""
 ASK_EVERY_S: Final = 0.05
 """Requests within this time share one answer, which bounds the work of the replica's thread."""
 
@@ -31,11 +31,11 @@ class Page(NamedTuple):
 
 
 class _Absent(Exception):
-    """The replica gives no answer, for this reason."""
+    """The replica gives no answer. The message is the reason."""
 
 
 class _Question[T]:
-    """A call in the replica's thread. At most one is pending, however long that thread is busy."""
+    """Makes one kind of call in the replica's thread. At most one call is pending, however long that thread is busy."""
 
     def __init__(self, subject: Subject, call: Callable[[Reporter], T]) -> None:
         self._subject = subject
@@ -78,7 +78,7 @@ def _status_text(replica: Reporter) -> str:
 
 
 class Pages:
-    """Made and used in the port's thread."""
+    """Builds the pages. Create and use it in the port's thread."""
 
     def __init__(self, subject: Subject) -> None:
         self._name = subject.name

@@ -1,6 +1,6 @@
-"""What the parts around the engine have found out about their replica. The status reports it, and `health` from there.
+"""Remembers the faults that a replica has found outside its engine, for the status and `epaxos health`.
 
-A fault that only a log line or one client learns of is soon forgotten, so each stays here until it is repaired.
+A log line or one client's error is soon forgotten, so each fault stays here until it is repaired.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -13,7 +13,7 @@ from epaxos.storage.damage import CorruptKey, SpoiledRecord
 from epaxos.storage.identity import LOST
 
 _SAVE_FIRST: Final = "first save its state with `epaxos backup FILE --from-memory --at NAME`. Then "
-"""A stop loses the state in memory, which may be the last intact one. So all advice to stop a replica begins so."""
+"""Precedes all advice to stop a replica. A stop loses the state in memory, which may be the last intact state."""
 _REPAIRING: Final = (
     "Keep the replica running, and bring back any that is down: a checkpoint replaces the record, or `epaxos scrub` "
     f"finds it written anew. If it stays damaged for more than some minutes, {_SAVE_FIRST}replace the replica "
@@ -32,11 +32,11 @@ _KEEPING: Final = (
     "all directories: `epaxos recover` combines their intact records, but not the originals with the copies that a "
     "replica has fetched, as on a new disk"
 )
-"""A new disk gets only the entries after its source's last damaged record."""
+"""The advice at an archive. Replacing it loses entries: a new disk gets only those after its source's last damage."""
 
 
 class Findings:
-    """The findings of one incarnation."""
+    """The faults that one incarnation has found: damaged records, failed scrubs and failed reloads."""
 
     def __init__(
         self,
@@ -53,13 +53,14 @@ class Findings:
         self._replace = _REPLACE.format(first=first)
         self._is_archive = is_archive
         self._damage = ""
-        """The first damage that no checkpoint repairs, with its remedy. Every remedy begins a new incarnation."""
+        """The first damage that no checkpoint can repair, with its remedy. It is never cleared: each remedy is a
+        restart."""
         self._scrub_failure = ""
         self._scrubs = 0
         self._passes = 0
         """The number of scrubs that could read the records."""
         self.scrubbed_bytes = 0
-        """The bytes that the running scrub has read, or the last one."""
+        """The bytes that the current or the last scrub has read."""
         self.reloads: Callable[[], Mapping[str, bool]] = lambda: {"reload_failed": False, "reload_needed": False}
         """Returns `LiveConfig.status`. Without a client port, a replica follows no reload."""
         self.directory_failure: Callable[[], str] = lambda: ""
@@ -88,9 +89,9 @@ class Findings:
 
     @contextmanager
     def reading_records(self) -> Iterator[None]:
-        """Take note of damage that the block meets. A reader outside a turn gets the error, and the replica runs on.
+        """Record any damage that the block meets. The block's error is raised, and the replica runs on.
 
-        So the error has the advice for a running replica, in place of that for one which does not start.
+        So the error's advice, which is for a replica that cannot start, is replaced by advice for a running replica.
         """
         try:
             yield
@@ -104,13 +105,13 @@ class Findings:
             raise
 
     def on_damage(self, error: StorageError) -> None:
-        """Take note of damage that only an operator can repair."""
+        """Record damage that only an operator can repair."""
         if not self._damage:
             self._damage = str(error).replace(LOST, self._replace)
             self._log.event("data_damaged", self._damage)
 
     def on_scrub(self, failure: str) -> None:
-        """Take note of the end of a scrub, and of the reason if it could not read the records."""
+        """Record the end of a scrub. `failure` is why it could not read the records, or an empty text."""
         self._scrubs += 1
         self._passes += not failure
         self._scrub_failure = ""
@@ -118,7 +119,7 @@ class Findings:
             self.on_scrub_failure(failure)
 
     def on_scrub_failure(self, failure: str) -> None:
-        """Take note of a scrub that has failed or is overdue, until one succeeds."""
+        """Record that a scrub has failed or is overdue. The status shows it until a scrub succeeds."""
         self._scrub_failure = failure
         self._log.event("scrub_failed", failure)
 

@@ -19,15 +19,15 @@ TOO_FAR: Final = "its handshake needs two round trips, and timed out: raise limi
 PORT_FULL: Final = "its client port is full: close idle clients, or raise limits.connections and reload"
 TOO_OLD: Final = "its release is too old for this command: stop all replicas, and start them with this release"
 AWAITS_CODE: Final = "it waits for "
-"""Begins the reason of a replica whose code cannot run a command. After a colon follows the error."""
+"""The start of the `not_ready_reason` of a replica whose code cannot run a command. The error follows a colon."""
 RESTORING: Final = "is restoring the cluster"
-"""A part of the reason for which the replicas of a cluster are not ready during its restore."""
+"""A part of every replica's `not_ready_reason` while its cluster is being restored."""
 CLOCK_OFF_US: Final = 1_000_000
-"""From this error on, the clock of a replica is reported."""
+"""A replica's clock is reported if it is off by this much."""
 SESSIONS_PERCENT: Final = 80
-"""From this share of `limits.sessions` on, the table of sessions is reported."""
+"""The table of sessions is reported if it is this full, in percent of `limits.sessions`."""
 _ANSWERED: Final = frozenset({"denied", "running", "foreign"})
-"""The fields of a status with an `error` which show that a server has answered."""
+"""The marks of a `Status` with an `error` that show that some server has answered."""
 _LEASE_CAUSES: Final = {
     "silent": "it did not answer a write in time",
     "unlinked": "a voter had no link to it",
@@ -42,9 +42,9 @@ _LEASE_CAUSES: Final = {
 Status = dict[str, Any]
 """The status that a replica reports of itself, or its `name` and the `error` if it does not answer.
 
-`denied` marks an error in the credentials of the client, which says nothing about the replica. `running` marks one that
-the replica itself gave, on its HTTP port. `foreign` marks an address at which another server answers. `read_replica`
-marks a replica that the client's file declares as one.
+`denied` marks an error in the credentials of the client, which says nothing about the replica. `running` marks an error
+that the replica gave on its HTTP port. `foreign` marks an address at which another server answers. `read_replica` marks
+a replica that the client's file declares as a read replica.
 """
 
 
@@ -57,9 +57,9 @@ class Health(NamedTuple):
     replicas: int
     """The number of voters and read replicas."""
     faults: dict[str, str]
-    """By the name of the replica."""
+    """What is wrong with each faulty replica, by its name."""
     may_fail: int | None
-    """Any this many more voters may fail, and the others still serve. None if only one replica was asked."""
+    """How many more voters may fail, whichever they are, while the rest still serve. None if one replica was asked."""
     writable: list[str]
     """The voters at which a write succeeds, as far as the statuses prove it."""
     notes: dict[str, str]
@@ -87,7 +87,7 @@ class Health(NamedTuple):
     def _judge(
         cls, found: list[Status], needed: list[Status], writable: list[str], may_fail: int | None, notes: dict[str, str]
     ) -> Health:
-        """Return the verdict on `found`. It is `down` only if none of the `needed` ones serves."""
+        """Return the verdict on `found`. It is `down` only if none of the `needed` replicas serves."""
         faults = {each["name"]: " ".join(text.split()) for each in found if (text := ". ".join(_faults(each, found)))}
         if writable or not all(map(why_not_ready, needed)):
             health = "degraded" if faults else "healthy"
@@ -113,7 +113,7 @@ class Health(NamedTuple):
 
 
 def is_too_old(status: Status) -> bool:
-    """True if a replica runs a release whose status this one cannot judge. It may well serve."""
+    """True if a replica's release is too old for its status to be judged. It may well serve."""
     return status.get("error") == TOO_OLD
 
 
@@ -142,7 +142,7 @@ def why_needed(found: Sequence[Status], names: Collection[str]) -> str:
 
 
 def newest(found: Sequence[Status]) -> Status:
-    """Return the status that knows the voters best: that of the latest epoch, and of a voter if there is one."""
+    """Return the status that knows the voters best: from the latest epoch, and from a voter if possible."""
 
     def rank(each: Status) -> tuple[bool, bool, int, bool]:
         return "error" not in each, bool(each.get("cluster_id")), each.get("epoch", -1), _role(each) == "voter"
@@ -234,9 +234,10 @@ def short_history(status: Status) -> str:
 
 
 def _lacks_entries_of_a_peer(status: Status, found: Sequence[Status]) -> bool:
-    """True if a new disk would repair a history that a fault has cut.
+    """True if a fault has cut this replica's history, and a new disk would get more of it from a peer.
 
-    What no replica has any more must not fail `health` for good. Nor may a rolling raise of `limits.log_bytes`.
+    Entries that no replica has any more must not fail `health` for ever. Nor must a rolling raise of
+    `limits.log_bytes`.
     """
     if not short_history(status) or status["history"]["cause"] == "retention":
         return False
@@ -247,15 +248,15 @@ def _lacks_entries_of_a_peer(status: Status, found: Sequence[Status]) -> bool:
 def broken_links(status: Status, found: Sequence[Status]) -> Iterator[str]:
     """Yield the links of a voter or read replica that are down. A voter that `found` shows as absent is left out."""
     if _role(status) != "voter" and not _is_read_replica(status):
-        return  # it may have the name of the dead voter that it is to replace
+        return  # a learner may have the name of the dead voter that it is to replace
     if why_not_ready(status).startswith(BOOTSTRAPPING):
-        return  # it has no links on purpose, and that reason names the voters that it lacks
+        return  # it has no links on purpose, and `why_not_ready` names the missing voters
     answers = {each["name"]: each for each in found}
     absent = [name for name, each in answers.items() if "error" in each or _role(each) != "voter"]
     links = {name: link for name, link in status.get("peers", {}).items() if name not in absent}
     if unreached := [name for name, link in links.items() if not link.get("outbound", link["up"])]:
         yield f"it cannot connect to {' '.join(unreached)}"
-    # A peer that was asked reports its own end. It lists only the voters, so it does not report a read replica.
+    # A peer that was asked reports its own end of a link. But it lists only voters, so never a read replica.
     untold = [name for name in links if status["name"] not in answers.get(name, {}).get("peers", ())]
     if unheard := [name for name in untold if name not in unreached and not links[name]["up"]]:
         yield f"{' '.join(unheard)} cannot connect to it"
@@ -271,7 +272,7 @@ def agree_on_links(found: Sequence[Status]) -> bool:
 
 
 def disputed_clock(status: Status, found: Sequence[Status]) -> str:
-    """Return how a voter's clock differs from clocks that are too few to outvote it, or an empty text.
+    """Return how a voter's clock differs from those of a minority of the voters, or an empty text.
 
     Say that A and B start after a power cut, and A's clock resumes two hours late. Neither can tell which clock is
     right. If they go by A's, a key with a TTL of an hour expires as soon as C starts.
@@ -289,7 +290,7 @@ def disputed_clock(status: Status, found: Sequence[Status]) -> str:
 
 
 def lease_troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
-    """Yield why a leaseholder reads by quorum. One that has only just asked for a lease has no trouble."""
+    """Yield why a leaseholder must read by quorum. Waiting for a first lease does not count."""
     own = status.get("local_reads") or {}
     state, obstacle, cause = own.get("state"), own.get("obstacle"), revocation(status, found)
     outlook = f", and {obstacle}" if obstacle else ". It reads locally again within about a minute of being well"
@@ -302,7 +303,7 @@ def lease_troubles(status: Status, found: Sequence[Status]) -> Iterator[str]:
 
 
 def revocation(status: Status, found: Sequence[Status]) -> str:
-    """Return why a leaseholder is revoked, as any replica of the newest epoch knows it. It may itself not know yet."""
+    """Return why a leaseholder is revoked. Any replica of the newest epoch may know that before the holder does."""
     epoch = newest(found).get("epoch")
     tables = (each.get("local_reads") for each in found if each.get("epoch") == epoch)
     return next((str(cause) for table in tables if table and (cause := table["revoked"].get(status["name"]))), "")
@@ -343,10 +344,10 @@ def _faults(status: Status, found: Sequence[Status]) -> Iterator[str]:
 
 
 def _quorum_without(status: Status, found: Sequence[Status]) -> Sequence[str]:
-    """Return linked voters that are a quorum without this damaged one, or none.
+    """Return linked voters that form a quorum without this damaged voter, or an empty tuple.
 
-    They need not be ready: while a damaged replica wins the elections, they may know no leader. They have no damage,
-    unless this one leads: its followers wait at its damaged entries, and another leader may have those.
+    They need not be ready: while a damaged replica wins the elections, they may know no leader. They must be undamaged,
+    unless this voter leads: its followers wait at its damaged entries, which another leader may have.
     """
     voters = _Voters(found)
     if status not in voters.found:
@@ -413,7 +414,8 @@ class _Voters:
         self.healthy = {each["name"]: each for each in self.found if self._is_healthy(each)}
         """The statuses of the voters that can be relied on for a vote, by name."""
         self.lasting = [name for name, status in self.healthy.items() if not status.get("damage")]
-        """Those of them with healthy data. Another one may stop at the damaged record, or not start again."""
+        """The names of the healthy voters without damage. A damaged voter may stop at its record, or not start
+        again."""
         self._linked = {
             name: {name, *(peer for peer, other in self.healthy.items() if _is_up(own, peer) and _is_up(other, name))}
             for name, own in self.healthy.items()
@@ -434,8 +436,8 @@ class _Voters:
     def quorums(self) -> list[set[str]]:
         """Return the smallest sets of voters that serve when all others have failed.
 
-        Without a leader, one voter needs links to the others of the set. With a leader all need links to each other:
-        the logs decide which of them can be elected.
+        Without a leader, one voter needs links to the rest of the set. With a leader all need links to each other,
+        since their logs decide which of them can be elected.
         """
         enough = all if self.has_leader else any
         sets = map(set, combinations(self.lasting, self.election))
@@ -462,7 +464,7 @@ class _Voters:
         ]
 
     def leader(self, status: Status) -> str:
-        """Return the voter that commits the commands of this one, or an empty text if it knows none."""
+        """Return the voter that commits this voter's commands: its leader, or itself. Empty if it knows no leader."""
         if not self.has_leader:
             return str(status["name"])
         lane = status["detail"].get("leader")
@@ -477,6 +479,6 @@ def lease_state(status: Status, found: Sequence[Status]) -> str:
 
 
 def local_share(status: Status) -> float | None:
-    """Return the share of the reads of held keys that a replica has answered at once, or None if it had none."""
+    """Return the share of its reads of leased keys that a replica has answered locally, or None without any."""
     leases = status.get("local_reads")
     return leases["local_reads"] / leases["held_reads"] if leases and leases["held_reads"] else None

@@ -55,7 +55,7 @@ class Histogram:
         self.count = self.total = self.low = self.high = 0
 
     def record(self, value: int, count: int = 1) -> None:
-        """Count `value` `count` times. A negative one counts as 0."""
+        """Count `value` `count` times. A negative value counts as 0."""
         if count <= 0:
             return
         if not self.low <= value <= self.high or not self.count:
@@ -73,7 +73,7 @@ class Histogram:
         return other
 
     def since(self, earlier: Histogram) -> Histogram:
-        """Return a histogram of the values after the copy `earlier`. Its `low` and `high` are only bounds."""
+        """Return a histogram of the values recorded since `earlier` was copied. `low` and `high` are only bounds."""
         other = copy.copy(self)
         other._counts = list(map(operator.sub, self._counts, earlier._counts))
         other.count, other.total = self.count - earlier.count, self.total - earlier.total

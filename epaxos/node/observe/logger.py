@@ -1,4 +1,4 @@
-"""The log of a replica: one line an event, for people on a terminal, as JSON otherwise.
+"""The event log of a replica: one line for each event, as text on a terminal and as JSON otherwise.
 
 Events have stable names in snake_case, and an instance is written `replica.slot`: `fast_commit CA.118`.
 """
@@ -45,7 +45,7 @@ class Log:
         level: int = logging.INFO,
         wall_s: Callable[[], float] = time.time,
     ) -> None:
-        """`names` are the replica names by id, `out` is stderr by default; `trace` writes the protocol's notes too.
+        """`names` are the replicas' names by lane. `out` is stderr by default. `trace` adds the protocol's notes.
 
         Events below `level`, a level of `logging`, are left out.
         """
@@ -80,7 +80,7 @@ class Log:
             self._out.flush()
 
     def follow(self, names: Sequence[str], name_of: Callable[[PeerId], str]) -> None:
-        """Take the names of the lanes of a new epoch, and a function that names a peer."""
+        """Set the names of the lanes of a new epoch, and the function that returns a peer's name."""
         self._names = names
         self._name_of = name_of
 

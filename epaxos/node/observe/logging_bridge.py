@@ -1,4 +1,4 @@
-"""The event log as records of Python's `logging`. A thread calls the handlers, so a slow one delays no command."""
+"""Sends the event log to Python's `logging`. A thread calls the handlers, so a slow handler delays no command."""
 
 import io
 import logging
@@ -28,16 +28,13 @@ class LoggingLog(Log):
 
     @property
     def dropped(self) -> int:
-        """As `Log.dropped`."""
         return self._dropped
 
     def close(self) -> None:
-        """As `Log.close`."""
         self._records.put(None)
         threads.join(self._thread, GRACE_S)
 
     def event(self, event: str, text: str = "", **fields: object) -> None:
-        """As `Log.event`."""
         logger, level = self._logger, level_of(event)
         if self._records.qsize() >= RECORDS_MAX:
             self._dropped += 1

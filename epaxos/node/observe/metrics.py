@@ -1,6 +1,6 @@
 """The counters of a replica, fed from the engine's turns, as a dict and as Prometheus text.
 
-`reset` starts all of them again, to measure an interval. A Prometheus server takes that for a restart.
+`reset` restarts all counters, to measure an interval. A Prometheus server takes that for a restart of the replica.
 
 To add a metric:
 
@@ -29,15 +29,14 @@ if TYPE_CHECKING:
     from epaxos.node.observe.exposition import Family
 
 PATHS: Final[Mapping[str, str]] = {"fast_commit": "fast", "slow_commit": "slow", "commit": "log"}
-"""The protocol's notes about a committed batch of this replica -> the path that it took. A protocol with one log has
-one path."""
+"""The path of a committed batch, by the name of the protocol's note about it. A protocol with a leader has one path."""
 
 UNKNOWN: Final = "unknown"
-"""Stands beside the reasons of `Rejected`, for a command that may have been applied."""
+"""The reason under which `failed` counts the commands with the outcome `Unknown`."""
 
 BUCKETS_US: Final = tuple(base * 10**power for power in range(2, 7) for base in (1, 2, 5))
 """The upper bounds of the Prometheus buckets: 0.1 ms to 5 s. They are coarse, so a dashboard only estimates latencies.
-Those of the status and of `epaxos top` are exact to 1 %."""
+The latencies of the status and of `epaxos top` are exact to 1 %."""
 
 
 def fast_share(paths: Mapping[str, int]) -> float | None:
@@ -53,18 +52,18 @@ class Metrics:
         """`watched` are the keys whose commands are counted by name. `secret` keys their hashes."""
         self._watched = {key: key_hash(secret, key.encode()) for key in watched}
         self.commit_us = Histogram()
-        """From submission to decision, of this replica's commands."""
+        """The latencies of this replica's commands, from submission to decision."""
         self.execute_us = Histogram()
-        """From submission to reply, of this replica's commands."""
+        """The latencies of this replica's commands, from submission to reply."""
         self.sccs = Histogram()
-        """The number of batches in each SCC that executed here, of all replicas."""
+        """The number of batches in each SCC that executed here, whichever replicas proposed them."""
         self.pause_us_max = 0
         """The longest turn in which the state was copied for a snapshot."""
         self.resets = 0
         self.reset()
 
     def paused(self, us: int) -> None:
-        """Take note of a turn in which the state was copied for a snapshot."""
+        """Record the duration of a turn in which the state was copied for a snapshot."""
         self.pause_us_max = max(self.pause_us_max, us)
 
     def reset(self) -> None:
@@ -119,7 +118,7 @@ class Metrics:
         }
 
     def prometheus(self, status: Mapping[str, Any]) -> str:
-        """Return everything in Prometheus's text format. `status` is that of the replica (`Replica.status`)."""
+        """Return all metrics in Prometheus's text format. `status` is the result of `Replica.status`."""
         from epaxos.node.observe.exposition import text
 
         return text(self._families(status))

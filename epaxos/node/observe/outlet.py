@@ -26,7 +26,7 @@ GRACE_S: Final = 1.0
 
 
 class Outlet(io.TextIOWrapper):
-    """A text stream to the descriptor of another one, which stays open when this one is closed."""
+    """A text stream that writes to a duplicate of another stream's descriptor. That stream stays open."""
 
     def __init__(self, out: TextIO) -> None:
         """Raises OSError if `out` has no descriptor."""
@@ -43,22 +43,22 @@ class Outlet(io.TextIOWrapper):
         return self._queue.dropped
 
     def announce(self, notice: Callable[[int], str]) -> None:
-        """Write `notice(lines)` where lines were dropped. It is called in another thread."""
+        """Write `notice(lines)` in place of dropped lines. `notice` is called in another thread."""
         self._queue.notice = notice
 
     def drain(self, within_s: float = GRACE_S) -> None:
-        """Return when everything is written, or after that time."""
+        """Return when everything is written, or after `within_s`."""
         self._queue.drain(within_s)
 
     def finish(self, within_s: float = GRACE_S) -> None:
-        """As `drain`, then close it. Its thread has ended on return, unless the reader paused."""
+        """Drain and close the stream, and wait for its thread. A paused reader may keep the thread alive."""
         self.drain(within_s)
         self.close()
         self._queue.join(within_s)
 
 
 def unwaited(out: TextIO | None) -> TextIO:
-    """Return a stream to where `out` leads that never waits, or `out` itself if it is in memory.
+    """Return an `Outlet` to the descriptor of `out`, or `out` itself if it has no descriptor.
 
     `sys.stderr` is None in a process that was started without one. Text for it is dropped.
     """
@@ -73,7 +73,7 @@ def unwaited(out: TextIO | None) -> TextIO:
 
 
 class _Queue(io.RawIOBase):
-    """The text that waits for the descriptor `fd`, which this owns, and the thread that writes it."""
+    """Queues text for the descriptor `fd`, which it owns, and runs the thread that writes the text."""
 
     name = "<outlet>"
 
@@ -83,7 +83,7 @@ class _Queue(io.RawIOBase):
         self._fd = fd
         self._terminal = os.isatty(fd)
         self._waiting: deque[bytes | int] = deque()
-        """Text, or the number of lines that were dropped there."""
+        """Each item is text, or the number of lines that were dropped at that place."""
         self._waiting_bytes = 0
         self._writing = False
         self._ended = False
@@ -118,14 +118,13 @@ class _Queue(io.RawIOBase):
         return len(text)
 
     def drain(self, within_s: float) -> None:
-        """See `Outlet.drain`."""
         with self._changed:
             if self._waiting and not self._ended:
                 self._start()
             self._changed.wait_for(lambda: not self._waiting and not self._writing, within_s)
 
     def join(self, within_s: float) -> None:
-        """Return when the thread has ended, or after that time."""
+        """Return when the thread has ended, or after `within_s`."""
         if self._thread is not None:
             threads.join(self._thread, within_s)
 
@@ -146,7 +145,7 @@ class _Queue(io.RawIOBase):
 
     def _run(self) -> None:
         missed = 0
-        """Lines that were dropped since the last written one."""
+        """The number of lines that were dropped since the last written line."""
         while (item := self._next()) is not None:
             if isinstance(item, int):
                 missed += item
@@ -171,7 +170,7 @@ class _Queue(io.RawIOBase):
             return item
 
     def _written(self, text: bytes) -> bool:
-        """Write all of it, however long that takes. Return False if the descriptor takes nothing more."""
+        """Write all of `text`, however long that takes. Return False if the descriptor takes nothing more."""
         left = memoryview(text)
         while left:
             try:

@@ -1,4 +1,4 @@
-"""The progress of a replica that starts. It serves no client before it has read its log, which can take a while."""
+"""Logs the progress of a starting replica, which serves no client until it has read its log."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -9,7 +9,7 @@ from epaxos.node.observe.logger import Log
 from epaxos.protocols.interface import LogView
 
 SAY_S: Final = 2.0
-"""The pause between two reports."""
+"""The shortest interval between two reports."""
 
 
 class Progress:
@@ -37,11 +37,9 @@ class AloudView:
         self._log = log
 
     def get(self, key: bytes) -> bytes | None:
-        """See `LogView`."""
         return self._view.get(key)
 
     def scan(self, first: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """See `LogView`."""
         progress = Progress(self._log, "reading", "records")
         for count, record in enumerate(self._view.scan(first, last), 1):
             progress.at(count)

@@ -1,4 +1,4 @@
-"""Rate and latency of the last seconds. They are differences of the totals, so that a command pays nothing for them."""
+"""The rate and latency of the last seconds. They are differences of sampled totals, so commands pay nothing."""
 
 from collections import deque
 from typing import Any, Final, NamedTuple
@@ -27,7 +27,7 @@ class Recent:
         self.sample()
 
     def sample(self) -> None:
-        """Keep the present totals. The driver calls this once a second."""
+        """Sample the totals. `incarnation.py` calls this once a second."""
         metrics = self._metrics
         if self._resets != metrics.resets:
             self._resets = metrics.resets

@@ -1,6 +1,6 @@
 """The bootstrap: how the initial members of a new cluster agree on its id. `rollback_check.py` applies it.
 
-An empty directory may be a new one, or stand in the place of a volume that is not mounted. A majority of them therefore
+An empty directory may be new, or the mount point of a volume that is not mounted. So a majority of empty directories
 proves nothing. **A cluster begins only once all its voters have met with empty directories and the same file, and each
 has stored the cluster's id.** So a cluster that has served is created anew only if every directory was emptied.
 
@@ -12,9 +12,9 @@ There are no links before that, so the hellos carry three steps:
 3. It *links* once each voter has shown that id, or once a peer links. A voter that comes back with another disk counts
    too. It joins as a learner, like any voter that has lost its disk.
 
-An older cluster has its name as its id, and may have begun with a majority. Its late sites take the id and the disks
-from any voter, and link at once. A directory that stores such an id withdraws its agreement to newer cluster versions,
-or it would finish the peers' upgrade.
+A cluster of an older release has its name as its id, and could begin with just a majority. Its late sites take the id
+and the disks from any voter, and link at once. A directory that stores such an id withdraws its agreement to newer
+cluster versions, or it would finish the peers' upgrade.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -41,7 +41,7 @@ class Bootstrap:
         self._roster = roster
         self._peer_records = peer_records
         self._heard: dict[str, Hello] = {}
-        """The last hello of each other voter, the most recent one last."""
+        """The last hello of each other voter, in the order of their arrival."""
         self._refused: set[str] = set()
         """The voters whose last hello was not acceptable."""
         self._is_storing = False
@@ -55,7 +55,7 @@ class Bootstrap:
         self._tell: Callable[[str], None] = lambda text: None
 
     def follow(self, tell: Callable[[str], None]) -> None:
-        """Until step 3 has ended it, pass `why_waiting` to `tell`: now, and whenever it may have changed."""
+        """Until step 3, call `tell` with `why_waiting`: now, and whenever that text may have changed."""
         self._tell = tell
         if self.is_waiting:
             tell(self.why_waiting())
@@ -84,7 +84,7 @@ class Bootstrap:
         return self._peer_records.agreed if is_final else min(self._peer_records.agreed, OLDEST_VERSION)
 
     def hear(self, theirs: Hello, *, is_acceptable: bool) -> None:
-        """Take note of any hello."""
+        """Record a hello, even a refused one, and take step 3 if it is due."""
         if not self.is_waiting or self._is_storing:
             return
         proposal = self.proposal
@@ -96,7 +96,7 @@ class Bootstrap:
                 self._refused.discard(theirs.name)
             else:
                 self._refused.add(theirs.name)
-        # A learner has the id from its file before it has met a voter, but no configuration.
+        # A learner's id alone proves nothing: it comes from its file. Only a peer with a configuration has begun.
         has_begun = not theirs.is_waiting and theirs.configuration is not None
         if self.cluster_id and (not self._lacking_id() or (has_begun and theirs.home == self.cluster_id)):
             self._begin()
@@ -126,7 +126,7 @@ class Bootstrap:
         self._is_storing = True
         try:
             await self._peer_records.set_cluster_id(cluster_id)
-            await self._peer_records.remember(records)  # the id counts only from here on
+            await self._peer_records.remember(records)  # the id takes effect only with these records
         finally:
             self._is_storing = False
         self.cluster_id = cluster_id
@@ -160,7 +160,7 @@ class Bootstrap:
         )
 
     def _is_empty(self, name: str) -> bool:
-        """True if the last hello of a voter has shown an empty directory, and the same members and protocol."""
+        """True if a voter's last hello showed an empty directory, and the same members and protocol as here."""
         theirs = self._heard.get(name)
         return theirs is not None and name not in self._refused and theirs.is_initial_member and not theirs.home
 
@@ -184,7 +184,7 @@ class Bootstrap:
         self._redial()
 
     def _redial(self) -> None:
-        """End the pauses between attempts to dial, since this replica's hello has news."""
+        """End the backoff of every dial, since this replica's hello has changed."""
         for peer in self._roster.others():
             peer.seen.set()
 

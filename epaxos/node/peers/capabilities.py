@@ -32,13 +32,13 @@ class PeerCapabilities:
         self._stored: dict[str, bytes] = {} if record is None else cbor2.loads(record)
         self._known = self._stored
         self.differing: dict[str, bytes] = {}
-        """The capabilities of each voter that has others than this replica, by its name."""
+        """By name, the capabilities of each voter whose capabilities differ from this replica's."""
         roster.me.report = roster.me.report._replace(capabilities=own)
         self.look()
 
     @property
     def is_mixed(self) -> bool:
-        """True if a voter or a connected learner has other capabilities than this replica."""
+        """True if the capabilities of a voter or a connected learner differ from this replica's."""
         learners = {peer.report.capabilities for peer in self._roster.learners()}
         return bool(self.differing or learners - {self._own, b""})
 
@@ -48,7 +48,7 @@ class PeerCapabilities:
             return
         reported = {peer.name: peer.report.capabilities or self._known.get(peer.name) for peer in self._roster.others()}
         self._known = {name: theirs for name, theirs in reported.items() if theirs}
-        self.differing.clear()  # the machine has this dict too
+        self.differing.clear()  # change it in place: the machine shares this dict
         self.differing.update((name, theirs) for name, theirs in self._known.items() if theirs != self._own)
         if self._known != self._stored:
             self._stored = self._known

@@ -3,8 +3,8 @@
 `RollbackCheck` owns the `ClusterVersion`, and feeds it the peers' hellos and announcements. The driver passes
 `ClusterVersion.number` to the engine.
 
-A release may bring operations, messages or records that earlier ones cannot take. They belong to a cluster version,
-which is also the lowest schema of the data from then on. It rises in three steps:
+A release may add operations, messages or records that earlier releases cannot read. They belong to a cluster version,
+which is also the lowest schema of the data from then on. The version rises in three steps:
 
 1. `finish_upgrade` is called at one replica, once every member runs a release that knows the version. The replica
    *agrees*: it stores the version durably, and no earlier release can start on its data again.
@@ -32,8 +32,8 @@ from epaxos.storage.identity import OLDEST_VERSION, PeerRecords
 def why_too_old(theirs: Hello) -> str:
     """Return why a peer cannot share a cluster with this release, or an empty text.
 
-    A voter counts by what it has agreed to. Otherwise a link, even to a new read replica, would finish its upgrade.
-    A voter of a cluster that has not begun has no upgrade to finish.
+    A voter is judged by the version that it has agreed to. Otherwise a link, even to a new read replica, would finish
+    its upgrade. A voter of a cluster that has not begun has no upgrade to finish.
     """
     if theirs.newest < OLDEST_VERSION:
         return (
@@ -49,7 +49,7 @@ class ClusterVersion:
     """The cluster version as one replica knows it. `RollbackCheck` calls `write_down` to make changes durable."""
 
     def __init__(self, peers: Mapping[str, str], me: Hello, peer_records: PeerRecords) -> None:
-        """`peers` are as for `follow`."""
+        """`peers` maps the name of each other voter to its `Hello.key`."""
         self.newest = me.newest
         """The highest version that this release knows."""
         self._peers = peers
@@ -63,9 +63,9 @@ class ClusterVersion:
         self.changed: Callable[[], None] = lambda: None
         """Called when `number` or `refusal_reason` has changed, before anything else runs."""
         self.is_rising = False
-        """True while a message may need a version that this replica could pass on to the previous release.
+        """True while some member uses a version that this replica has not durably adopted.
 
-        Inbound connections hold back all messages during that time.
+        Inbound connections then hold back all messages, which this replica might pass on to a previous release.
         """
         self.after_rise: list[Callable[[], None]] = []
         """The callbacks of those connections. Each is called once, when `is_rising` has ended."""
@@ -83,7 +83,7 @@ class ClusterVersion:
 
     @property
     def is_below_oldest(self) -> bool:
-        """True until `raise_to_oldest` has run on an older directory. The engine must take no turn before."""
+        """True until `raise_to_oldest` has run on an older directory. The engine must run no turn until then."""
         return self._peer_records.in_use < OLDEST_VERSION
 
     async def raise_to_oldest(self) -> None:
@@ -96,13 +96,13 @@ class ClusterVersion:
     def follow(self, peers: Mapping[str, str]) -> None:
         """Set the other voters, as a map from name to `Hello.key`.
 
-        A learner's agreement neither spreads nor is needed. So no new machine ends the option to downgrade.
+        A learner's agreement neither spreads nor is needed, so adding a learner never ends the option to downgrade.
         """
         self._peers = peers
         self.on_agreement()
 
     def met(self, theirs: Hello) -> None:
-        """Record the release and the machine of a peer that is already stored."""
+        """Record the hello of a peer that is already stored, which names the versions that its release knows."""
         self._hellos[theirs.key] = theirs
         self.on_agreement()
 

@@ -1,7 +1,7 @@
 """The two connections between a pair of replicas after the handshake, and the heartbeat that detects a dead peer.
 
 `links.py` creates an `Outbound` for each connection that this replica dials, and an `Inbound` for each that it accepts.
-Protocol messages travel only from the dialing end to the accepting end, and only pongs come back, with the copies
+Protocol messages travel only from the dialing end to the accepting end, and only pongs come back, with the duplicates
 of a lossy link (`duplicates.py`). Both classes are endpoints (`net/endpoint.py`): they handle bytes, and do no I/O.
 """
 
@@ -59,29 +59,29 @@ QUIET_ROUND_TRIPS: Final = 8
 """A peer that sends nothing at all times out after `PING_EVERY_US` plus this many round trips, but no sooner than
 `QUIET_MIN_US`."""
 STEP_US: Final = 250_000
-"""The step in which an outbound connection counts silence. A step that took longer counts as one, because then this
-process was paused, not the peer."""
+"""The step in which an outbound connection counts silence. A step that overruns still counts as one step, since this
+process was paused then, not the peer."""
 LISTEN_STEP_US: Final = 3_000_000
 """The step in which an inbound connection counts silence, as with `STEP_US`."""
 SENDING_US: Final = 50_000
-"""A peer fills its link if all reads of this period have ended inside a frame. The engine hears of it that often."""
+"""If all reads for this long end inside a frame, the peer is sending a large frame. The engine is told this often."""
 CHUNK_BYTES: Final = 1 << 18
 """The most bytes of frames that are joined into one write. A single frame may be larger."""
 HELD_BYTES: Final = 1 << 20
-"""A connection stops reading once it holds back this much. Below that size it still answers pings."""
+"""An inbound connection stops reading once `_held` has this many bytes. Below that it still answers pings."""
 _BACK_FRAME_BYTES: Final = BUDGET_BYTES + 64
 """The size of the largest frame that goes back to the dialer."""
 _BACK_QUEUE_BYTES: Final = 2 * _BACK_FRAME_BYTES + 1024
-"""The most bytes that wait to go back. A copy is queued only behind less than `BUDGET_BYTES`, so pongs have room."""
+"""The most bytes that wait to go back. Duplicates stop at `BUDGET_BYTES` in this queue, so pongs always have room."""
 _UNMEASURED: Final = LinkMeter(INTERNAL_LIMITS)
 _HALF_TICK_US: Final = 500
-"""The system wakes a task at whole milliseconds, so a delayed frame leaves at the one nearest to when it is due."""
+"""Timers fire at whole milliseconds, so a delayed frame leaves at the millisecond nearest to its due time."""
 
 
 class Outbound(Endpoint):
     """The connection that this replica dialed. It sends the peer's outbox, and receives pongs."""
 
-    encrypted_bytes = CHUNK_BYTES  # each further write of a batch would wake the peer once more
+    encrypted_bytes = CHUNK_BYTES  # encrypt a chunk at once: each further write would wake the peer again
 
     def __init__(
         self, inbox: Inbox, peer: Peer, heartbeat: Heartbeat, meters: Meters, tcp: Callable[[], TcpState]
@@ -104,7 +104,7 @@ class Outbound(Endpoint):
         self._outbox.open(lambda: self.transport.wake())
 
     def received(self, data: bytes) -> None:
-        """Process pongs and copies. Raises ProtocolError for other frames."""
+        """Process pongs and duplicates. Raises ProtocolError for other frames."""
         for frame in self._reader.feed(data):
             if frame.header:
                 raise ProtocolError("a message came back on the link that was called")
@@ -152,7 +152,7 @@ class Outbound(Endpoint):
 
 
 class Inbound(Endpoint):
-    """The connection that a peer dialed. It receives messages and control frames, and sends pongs and copies."""
+    """The connection that a peer dialed. It receives messages and control frames, and sends pongs and duplicates."""
 
     def __init__(
         self,
@@ -176,7 +176,8 @@ class Inbound(Endpoint):
         """The messages, with their sizes, that wait while the cluster version rises."""
         self._held_bytes = 0
         self._next_ping_us = accepted_us
-        """The earliest time at which the peer sends its next ping, and reads its clock for that."""
+        """The earliest time at which the peer can send its next ping. It bounds the age of that ping's clock
+        reading."""
         self._roster = roster
         self._epoch = 0
         """The epoch of the next messages on this connection."""
@@ -190,36 +191,35 @@ class Inbound(Endpoint):
         """False while reading is paused because the inbox or `_held` is full, and after `close`."""
         self._closed = False
         self._sending_us: int | None = None
-        """The monotonic time since which reads end inside frames, or at which the engine last heard of that."""
+        """The monotonic time since which reads have ended inside frames, or at which the engine was last told so."""
         peer.listening += 1
 
     def received(self, data: bytes) -> None:
-        """Process the bytes that no copy has brought before. Raises ProtocolError."""
+        """Process the bytes that have not already come as duplicates. Raises ProtocolError."""
         if not self._closed and (data := self._merger.new_in_stream(data)):
             try:
                 self._read(data)
             except ProtocolError:
-                self.close()  # at once: a copy that is read in this step would go on behind the lost frames
+                self.close()  # at once, or a duplicate read in this step would continue after the bad frame
                 raise
 
     def take_copy(self, copy: Copy) -> None:
-        """As `OtherConnection.take_copy`. A copy is ignored while reading is paused: the stream has its bytes too."""
+        """Process a duplicate, unless reading is paused: the stream itself will bring the same bytes."""
         if self._listening and (data := self._merger.new_in_copy(copy)):
             try:
                 self._read(data)
-            except ProtocolError as error:  # the fault is in this stream, and not in the one that has brought the copy
+            except ProtocolError as error:  # end this stream, not the connection that brought the duplicate
                 self.close()
                 self.transport.end(str(error))
 
     def send_copy(self, copy: Copy) -> None:
-        """As `OtherConnection.send_copy`. An emulated link has delayed its bytes already."""
+        """Queue a duplicate without the emulated delay, since its bytes have been delayed already."""
         if self._back.queue_bytes < BUDGET_BYTES:
             self._back.put(0, with_checksum(encode_copy(copy)), always=True)
             self._peer.copied_bytes += len(copy.data)
 
     @property
     def unsent_bytes(self) -> int:
-        """As `OtherConnection.unsent_bytes`."""
         return self._back.queue_bytes + self._tcp().unsent_bytes
 
     def _read(self, data: bytes) -> None:
@@ -253,7 +253,7 @@ class Inbound(Endpoint):
                 self._inbox.call_with_room(self._go_on)
 
     def _hold_back(self, item: Receive, size_bytes: int) -> None:
-        """Keep a message until the cluster version has risen. A peer sends some messages only once for each link."""
+        """Hold a message until the cluster version has risen. It cannot be dropped: some are sent only once a link."""
         if not self._held:
             self._version.after_rise.append(self._deliver_held)
         self._held.append((item, size_bytes))
@@ -267,7 +267,7 @@ class Inbound(Endpoint):
         self._held, self._held_bytes = [], 0
 
     def _on_part(self) -> None:
-        """Tell the engine now and then that the peer is sending. Its heartbeats may wait behind this frame."""
+        """Tell the engine now and then that the peer is sending, since its heartbeats may wait behind this frame."""
         now = now_us()
         if self._sending_us is None:
             self._sending_us = now
@@ -276,7 +276,7 @@ class Inbound(Endpoint):
             self._inbox.put(Heard(peer=self._peer.id, is_sending=True))
 
     def _on_link_frame(self, frame: Frame) -> None:
-        """Dispatch a report, a frame of the relay or of a poll, or a control frame."""
+        """Dispatch a report, a forwarded call or reply, a poll's frame, or a control frame."""
         if frame.raw.startswith(REPORT):
             self._on_control(Report.decode(frame.raw[len(REPORT) :]))
             return
@@ -291,7 +291,7 @@ class Inbound(Endpoint):
             now = now_us()
             self._inbox.put(Clock(self._peer.id, token - now, max(0, now - self._next_ping_us)))
             return
-        if kind == REACHED:  # it comes with each ping, and in place of one
+        if kind == REACHED:  # it comes with each ping, and alone as a sign of life
             self._inbox.put(Heard(peer=self._peer.id))
         elif kind == PING:
             now, pong = now_us(), encode_control(PONG, token)
@@ -316,14 +316,14 @@ class Inbound(Endpoint):
             self._peer.listening += 1 if listening else -1
 
     def outgoing(self) -> bytes:
-        """Return the pongs and copies that are due."""
+        """Return the pongs and duplicates that are due."""
         data = self._back.take(now_us() + _HALF_TICK_US if self._back.delay_us else 0, CHUNK_BYTES)
         self.has_more = self._back.queue_bytes > 0
         return data
 
     @property
     def due_us(self) -> int | None:
-        """The monotonic time at which the next pong or copy is due, or None if none is queued."""
+        """The monotonic time at which the next pong or duplicate is due, or None if none is queued."""
         due_us = self._back.due_us
         return None if due_us is None else due_us - _HALF_TICK_US
 
@@ -342,7 +342,7 @@ class Inbound(Endpoint):
         return "no answer in time"
 
     def close(self) -> None:
-        """Mark the connection as ended, so that reading is never resumed. The held messages end with it."""
+        """Mark the connection as ended, so that reading is never resumed. Drop the held messages."""
         if self._held:
             self._version.after_rise.remove(self._deliver_held)
             self._held = []
@@ -362,8 +362,9 @@ class Heartbeat:
     The kernel may hold 4 MB ahead of the ping, which take 32 s at 1 Mbit/s. `SILENCE_US` does not run while they leave.
     Otherwise the link would break, the protocol would send the same bytes again, and a burst would never end.
 
-    A pong waits in the routers' queues behind the data of its sender. No ping follows meanwhile, so that sender would
-    hear nothing and close its link in the middle of a large frame. It gets a sign of life in each step instead.
+    A pong may wait in the routers' queues behind a large frame from the same peer. This replica sends no ping
+    meanwhile, so the peer would hear nothing and close its link mid-frame. So each step without a pong sends it a sign
+    of life.
     """
 
     def __init__(
@@ -374,7 +375,7 @@ class Heartbeat:
         signs: Callable[[], Iterable[Control]],
         tcp: Callable[[], TcpState],
     ) -> None:
-        """`controls` returns the frames and the report that go ahead of each ping, and `signs` the signs of life."""
+        """`controls` returns the frames to send ahead of each ping, and `signs` the frames that are signs of life."""
         self._meters = meters
         self._signs = signs
         self._tcp = tcp
@@ -390,15 +391,15 @@ class Heartbeat:
         self._sent = 0
         """The number of the outbox's frames that have been sent in full."""
         self._written_bytes = 0
-        """The bytes that the kernel has taken."""
+        """The number of bytes that the kernel has taken."""
         self._ping_end_bytes = 0
-        """Those of them up to the write that has ended the last ping."""
+        """The value of `_written_bytes` after the write that completed the last ping."""
         self._passed_bytes = 0
-        """Those of them that had left the kernel at the last look."""
+        """How many of the written bytes had left the kernel at the last check."""
         self._silent_us = 0
         """The time for which the current ping has gone unanswered."""
         self._quiet_us = 0
-        """The time for which the inbound connection has been read, and has brought no data either."""
+        """The time for which the inbound connection has brought no data either, while it was being read."""
         self._steps = 0
         """The number of steps that have ended since the current ping was queued."""
         self._next_ping_s = 0.0
@@ -461,8 +462,8 @@ class Heartbeat:
     def pong(self, kind: int, token: int) -> Pong:
         """Process a pong, and return the input for the engine's meter of this link.
 
-        A stall of this replica counts as one step. Say that `apply` runs for a minute while the pong waits in the
-        socket. Elections wait for several round trips, so the cluster would have no leader for minutes afterwards.
+        A stall of this replica counts as one step of the round trip. Say that `apply` runs for a minute while the pong
+        waits. Elections wait for several round trips, so a measured minute would leave the cluster leaderless for long.
 
         Raises ProtocolError if the pong matches no ping.
         """

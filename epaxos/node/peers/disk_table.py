@@ -1,7 +1,7 @@
 """The rule that keeps two histories with one cluster id apart. `rollback_check.py` applies it.
 
-`bootstrap.py` gives a new cluster an id that follows from the disks of all its voters. An older cluster has its name as
-its id, and may have begun with a majority, even twice. A late site of it may have had two disks.
+`bootstrap.py` derives a new cluster's id from the disks of all its voters. A cluster of an older release has its name
+as its id, and could begin with just a majority, so possibly twice. A site that started late may have had two disks.
 
 A bootstrap is identified by its table from member to disk. **Replicas link only if they know no member by different
 disks, and each then stores the disks that only the other knew.**
@@ -18,7 +18,7 @@ When two tables disagree:
    start leaves no mark.
 2. Any other initial member without records has cast no vote. It forgets its peers, and restarts. A learner forgets
    nothing: it has met a running cluster, and may be the last witness of a disk that holds acknowledged writes.
-3. Otherwise the operator chooses a side. The two sides are mirror images, so no message can say which was the first.
+3. Otherwise the operator chooses a side. The two sides are mirror images, so no message can say which came first.
 
 Hellos carry the table. It can grow while a link lasts, so in epoch 0 reports carry it too.
 """
@@ -33,7 +33,7 @@ from epaxos.node.peers.roster import Roster
 from epaxos.storage.identity import PeerRecord, PeerRecords, is_disk
 
 Disks = Mapping[MemberId, str]
-"""The disk id of each member, as far as it is known. A hello without a configuration has only its beginning."""
+"""The disk id of each member, as far as it is known. A hello without a configuration has only a prefix of each id."""
 
 _CHOOSE: Final = (
     "Either side may hold writes that the other lacks, so choose one. Stop all replicas. Move aside each directory "
@@ -49,7 +49,7 @@ def disks_shown(theirs: Hello) -> Disks:
 
 
 def by_member(by_lane: Sequence[str]) -> dict[MemberId, str]:
-    """Return the texts that are not empty by the ids of the initial members."""
+    """Turn texts by lane into a map by the ids of the initial members. Empty texts are left out."""
     return {initial_member_id(lane): text for lane, text in enumerate(by_lane) if text}
 
 
@@ -114,7 +114,7 @@ class DiskTable:
         return ""
 
     def unrecorded(self, shown: Disks, configuration: Configuration | None) -> dict[str, PeerRecord]:
-        """Return records for the initial members that only the peer's table has. Configurations store the others."""
+        """Return records for the initial members that only the peer's table has. Configurations hold the rest."""
         return {
             name: PeerRecord(disk, incarnation=1)
             for member, name in self._initial_members(configuration).items()

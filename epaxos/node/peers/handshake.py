@@ -66,8 +66,8 @@ async def greet(
     if theirs is not None and not refusal:
         refusal_reason = await judge(theirs)
     await stream.send_all(hello.encode_verdict(refusal_reason))
-    # Their verdict is read also when ours is already bad: closing with unread bytes would reset the connection, and
-    # they might never see why.
+    # Read the peer's verdict even after refusing it. Closing with unread bytes would reset the connection, and the peer
+    # might never see the reason.
     if look is None:
         refusal = await _verdict(bytes_)
     if refusal_reason or theirs is None:

@@ -13,9 +13,9 @@ The body is a CBOR map from names to values. A release ignores the names that it
 `checksum`, that is the last one, and its value is the CRC-32 of all bytes of the hello before it.
 
 A hello also carries the sender's records of the members' disks. So a replica learns from any peer that its own data is
-an older copy (`outdated`). The hello names the cluster versions that the sender knows, too (`cluster_version.py`).
-A hello of a release that is too old may lack the names in `_LATER`. It is still read, so that it can be refused with
-a reason, and since it may prove a rollback, or that the cluster exists.
+an older copy (`outdated`). The hello names the cluster versions that the sender knows, too (`cluster_version.py`). The
+hello of a release that is too old may lack the names in `_LATER`. It is still read, so that it can be refused with a
+reason, and since it may prove a rollback, or that the cluster exists.
 
 `configuration`, `address` and `met` are sent once the cluster has formed (`RollbackCheck.is_formed`).
 `replica`, `n` and `protocol` always describe epoch 0. A disk that joined later has the protocol `JOINED`.
@@ -114,7 +114,7 @@ class Hello:
     proposal: str = ""
     """The id that the sender proposes or has stored for a new cluster, until that cluster begins."""
     expands_zstd: bool = False
-    """True if the sender takes compressed messages (`net/compression.py`). Its Python may have been built without."""
+    """True if the sender can read compressed messages (`net/compression.py`). Its Python may lack zstd."""
 
     @property
     def is_waiting(self) -> bool:
@@ -196,7 +196,7 @@ def body_length(prefix: bytes) -> int:
     """Return the length in bytes of the body that follows a hello's prefix. Raises ProtocolError."""
     magic, _, _, length = PREFIX.unpack(prefix)
     if magic != MAGIC:
-        shown = magic[:4] if magic.upper().startswith(b"AUTH") else magic  # a password follows
+        shown = magic[:4] if magic.upper().startswith(b"AUTH") else magic  # do not log the password that follows
         raise ProtocolError(f"not a replica: its first bytes are {shown!r}")
     if not 1 <= length <= MAX_BODY_BYTES:
         raise ProtocolError(f"a hello of {length} bytes; at most {MAX_BODY_BYTES} are allowed")
@@ -247,7 +247,7 @@ def encode_met(met: Iterable[PeerRecord]) -> bytes:
 
 
 def disks_seen(theirs: Hello) -> dict[MemberId, str]:
-    """Return the beginning of the disk id of each initial member of which a peer has a record."""
+    """Return a prefix of the disk id of each initial member of which a peer has a record."""
     records = (_SEEN.unpack_from(theirs.seen, lane * _SEEN.size) for lane in range(len(theirs.seen) // _SEEN.size))
     return {
         initial_member_id(lane): disk.hex() for lane, (disk, _, incarnation, _) in enumerate(records) if incarnation
@@ -257,7 +257,7 @@ def disks_seen(theirs: Hello) -> dict[MemberId, str]:
 def _seen_of(theirs: Hello, disk_history: DiskHistory, me: MemberId | None) -> PeerRecord | None:
     """Return the peer's record of this replica, whose lane as an initial member is `me`, or None if the peer has none.
 
-    If the record names another disk than `past.disk`, it holds only the first 4 bytes of that id.
+    If the record names another disk than this replica's, it holds only the first 4 bytes of that id.
     """
     for disk, token, incarnation, reached in _MET.iter_unpack(theirs.met):
         if disk.hex() == disk_history.disk:
@@ -320,7 +320,7 @@ _LATER: Final[Mapping[str, Callable[[Any], bool]]] = {
     "newest": _integer(FIRST_VERSION, MAX_U64),
     "agreed": _integer(FIRST_VERSION, MAX_U64),
 }
-"""The names that only a release that is too old leaves out, each with the check of its value."""
+"""The names that only a too old release omits, each with the check of its value."""
 
 _OPTIONAL: Final[Mapping[str, Callable[[Any], bool]]] = {
     "cluster_id": _name,
@@ -433,8 +433,8 @@ def is_bootstrapped(mine: Hello, theirs: Hello, disk_history: DiskHistory, names
 def outdated(disk_history: DiskHistory, reached: int, theirs: Hello, me: MemberId | None) -> str:
     """Return why this replica must stop because the peer's hello proves a rollback, or an empty text.
 
-    `past` and `reached` describe this replica's own disk, and `me` is its lane if it is an initial member. A peer that
-    has seen more of this disk proves that votes were cast which this copy of the data does not hold.
+    `disk_history` and `reached` describe this replica's disk, and `me` is its lane if it is an initial member. A peer
+    that has seen more of this disk proves that votes were cast which this copy of the data lacks.
     """
     seen = _seen_of(theirs, disk_history, me)
     if seen is None or disk_history.holds(seen, reached):

@@ -1,9 +1,9 @@
-"""Notices hosts that compute differently. Each replica reports a checksum of the *traits* of its host.
+"""Detects hosts that compute differently. Each replica reports a checksum for each `Trait` of its host.
 
 Say that IR runs on a processor without FMA. Its `0.5 ** x` differs in the last bit for one `x` in a thousand, and the
-states come apart although the machine follows every rule. So replicas log each difference once, and a divergence
-names them all. Sites in several regions have several time zones, so a difference alone does not fail `epaxos health`.
-It does once a write is seen to use that trait, which only SQLite can report.
+states diverge although the machine follows every rule. So replicas log each difference once, and the error of a
+divergence lists them all. Sites in several regions have several time zones, so a difference alone does not fail `epaxos
+health`. It fails once a write is seen to use that trait, which only SQLite can report.
 """
 
 import enum
@@ -22,7 +22,7 @@ from epaxos.node.peers.roster import Roster
 
 
 class Trait(enum.Enum):
-    """What a machine gets from its host without asking. Reports carry the names."""
+    """A property of the host on which a machine's results may depend. Reports carry the names."""
 
     LIBM = "`**` and `math` (its C library or its processor rounds otherwise)"
     LOCAL_TIME = "the local time zone"
@@ -31,7 +31,7 @@ class Trait(enum.Enum):
 
 @functools.cache
 def checksum(trait: Trait) -> int:
-    """Return the checksum of a sample. That of `ZONES` takes a tenth of a second, and the others a few milliseconds."""
+    """Return the checksum of sample results. This takes 0.1 s for `ZONES`, and a few milliseconds otherwise."""
     if trait is Trait.LIBM:
         functions = (math.exp, math.log, math.log10, math.sin, math.atan, math.tanh, math.erf, (0.3).__pow__)
         return zlib.crc32(array("d", (function(n / 1009) for function in functions for n in range(1, 4000))))
@@ -40,7 +40,7 @@ def checksum(trait: Trait) -> int:
         return zlib.crc32(array("i", (time.localtime(each).tm_gmtoff for each in seasons_s)))
     import zoneinfo
 
-    found, recent = 0, [datetime.fromtimestamp(each, UTC) for each in seasons_s[200:250]]  # new files differ in those
+    found, recent = 0, [datetime.fromtimestamp(each, UTC) for each in seasons_s[200:250]]  # zone updates change these
     for name in sorted(zone_names()):
         with suppress(Exception):  # a corrupt file is a difference, and must not stop a program that never reads it
             zone = zoneinfo.ZoneInfo.no_cache(name)
@@ -52,12 +52,12 @@ class PeerHosts:
     """Compares the traits in the reports of the other voters with those of this host."""
 
     def __init__(self, roster: Roster, log: Log, *, runs_program: bool) -> None:
-        """The key-value store runs no code of a program, and reports nothing."""
+        """Without `runs_program`, as in the key-value store, no trait matters, so none is reported."""
         self._roster = roster
         self._log = log
         self._used: set[Trait] = set()
         self._logged: set[str] = set()
-        # Reading all zone files is slow, so a program that has not imported `zoneinfo` is spared it.
+        # Reading all zone files is slow, so skip it unless the program has imported `zoneinfo`.
         traits = (each for each in Trait if runs_program and (each is not Trait.ZONES or "zoneinfo" in sys.modules))
         self._own = {trait: f"{trait.name}={checksum(trait):08x}" for trait in traits}
         self.defects: list[str] = []
@@ -89,5 +89,5 @@ class PeerHosts:
                 self._log.event("code_differs", text)
 
     def explained(self, divergence: str) -> str:
-        """Return the text of a divergence, after every difference of the hosts. A library may have used one."""
+        """Return the text of a divergence, preceded by each difference between the hosts as a possible cause."""
         return "".join(f"{text}, which may be the cause; " for _, text in self._differences()) + divergence

@@ -12,7 +12,7 @@ that do not fit its queue, are dropped and counted: the protocols retransmit. Pi
 measures the round trip, and a missing pong shows that the peer is gone.
 
 After a reload of the certificates each peer is dialed again, and the old connection serves until the new one has passed
-its handshake. Ending it first could cost a quorum: no replica knows which connections the others are about to end.
+its handshake. Closing it first could cost a quorum, since other replicas may be closing theirs too.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -61,11 +61,11 @@ from epaxos.runtime.system import tcp_state
 FIRST_PAUSE_US: Final = 20_000
 """The first pause before a broken connection is dialed again. Pauses double up to `LinkLimits.reconnect_max_us`."""
 MAX_STRANGERS: Final = 64
-"""The most inbound connections that may be in their handshake at once. Further ones are closed."""
+"""The most inbound connections that may be in their handshake at once. Any more are closed."""
 COMPLAIN_EVERY_US: Final = 60_000_000
 """The shortest interval at which the same connection error is logged for the same host."""
 MAX_COMPLAINTS: Final = 256
-"""The most logged errors that are remembered for that rate limit. At this number all are discarded."""
+"""The most errors that this rate limit remembers. At this number it forgets them all."""
 
 LINK_ERRORS: Final = (*BROKEN, trio.TooSlowError)
 """The exceptions with which a connection normally ends. Any other is a bug in this program."""
@@ -142,7 +142,7 @@ class Links:
         self.relayed: Callable[[Peer, bytes], None] = lambda peer, data: None
         """Called with each frame that a peer has sent by `Peer.send_relayed`."""
         self.pinged: Callable[[Peer], None] = lambda peer: None
-        """Called at each ping from a peer. The control frames and the report that precede the ping are processed."""
+        """Called at each ping from a peer, after the control frames and the report that came with the ping."""
         self.polls = Polls(roster)
         self._strangers = 0
         """The number of inbound connections that are in their handshake."""
@@ -177,9 +177,9 @@ class Links:
                 peer.outbox.put(now, frame)
 
     def send_memory(self, is_full: bool, free_bytes: int = 0) -> None:
-        """Tell all peers, now and on each new link, whether this replica is at its memory limit, and what it has free.
+        """Tell all peers, now and on each new link, whether this replica's memory is full, and how much is free.
 
-        `free_bytes` is even.
+        `free_bytes` must be even, since its lowest bit carries `is_full`.
         """
         self._memory = is_full, free_bytes
         token = is_full | free_bytes
@@ -201,14 +201,14 @@ class Links:
             peer.send_control(Control(EPOCH, self._roster.epoch))
 
     def _controls(self, peer: Peer) -> Sequence[Control | Report]:
-        """Return the frames to send ahead of a ping: those of the rollback check, and the report if it has changed."""
+        """Return the frames to send ahead of a ping: the rollback check's, and the report if it has changed."""
         controls = self._rollback_check.controls()
         if (report := self.report()) == peer.sent_report:
             return controls
         return (*controls, report)
 
     def _signs(self) -> list[Control]:
-        """Return the frame that shows a peer that this replica lives."""
+        """Return a frame that shows a peer that this replica is alive, while no ping can be sent."""
         return [each for each in self._rollback_check.controls() if each.kind == REACHED]
 
     def _send_version(self) -> None:
@@ -248,7 +248,7 @@ class Links:
                 await self._changed.wait()
 
     async def why_not_to_raise(self) -> str:
-        """Return why a directory below `OLDEST_VERSION` must stay as it is: voters answer, and all are too old."""
+        """Return why an older directory must not be raised to `OLDEST_VERSION`: all voters that answer are too old."""
         found: list[str] = []
 
         async def ask(peer: Peer, address: Address) -> None:
@@ -293,9 +293,9 @@ class Links:
         self._called.remove(peer)
 
     async def _call(self, peer: Peer, address: Address) -> int | None:
-        """Dial a peer at one address, and use the connection and its replacements until one ends without any.
+        """Dial a peer at one address, and send on that connection and its replacements until the link breaks.
 
-        Return how long they were in use, in microseconds, or None if dialing or the handshake failed.
+        Return how long the link was up, in microseconds, or None if dialing or the handshake failed.
         """
         if (call := await self._open(peer, address)) is None:
             return None
@@ -429,7 +429,7 @@ class Links:
                 self._complain("peer_error", peer.name, why)
 
     def _on_control(self, peer: Peer, item: Control | Report | PollFrame | bytes) -> None:
-        """Handle a report, a frame of the relay or of a poll, or a control frame from a peer."""
+        """Handle a report, a forwarded call or reply, a poll's frame, or a control frame from a peer."""
         if isinstance(item, bytes):
             self.relayed(peer, item)
         elif isinstance(item, PollFrame):
@@ -464,8 +464,8 @@ class Links:
         """Tell the engine if a peer's memory blocks writes, and how much of it is free. Only voters count.
 
         Say that a full replica loses power. The outbound connection to it ends after 2 s, and the inbound one only
-        after 15 s. So its limit ends with the outbound connection. The limit counts again if that replica still pings,
-        as behind a firewall that blocks one direction: writes would reach it through the other voters.
+        after 15 s. So it stops blocking writes when the outbound connection ends. It blocks them again if it still
+        pings, as behind a firewall that blocks one direction: writes would reach it through the other voters.
         """
         counts = not peer.is_silent and peer in self._roster.others()
         blocks_writes = counts and peer.is_memory_full
@@ -500,7 +500,7 @@ class Links:
                 self._complain("peer_refused", who, reason(error))
             return None
         except LINK_ERRORS as error:
-            # The accepting end needs the most time, two round trips. So it is the first to notice too long a route.
+            # Too long a route shows first at the accepting end, whose handshake takes two round trips.
             if caller and isinstance(error, trio.TooSlowError):
                 for peer in self._roster.others():
                     peer.is_too_far |= peer.name == caller

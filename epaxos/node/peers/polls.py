@@ -62,13 +62,13 @@ class _Poll:
 
 
 class Polls:
-    """The polls of one replica, and its answers to those of its peers."""
+    """Runs this replica's polls, and answers the polls of its peers."""
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._polls: dict[int, _Poll] = {}
         self._numbers = count(secrets.randbits(62))
-        """An answer to an earlier incarnation must match no poll."""
+        """Numbers the polls. The start is random, so that an answer to an earlier incarnation matches no poll."""
         self.answer: Callable[[bytes], bytes | None] = lambda question: b""
         """Returns this replica's answer, or None if the question asks for too much."""
 

@@ -59,7 +59,7 @@ class Report(NamedTuple):
     capabilities: bytes = b""
     """The commands that the sender's state machine can apply (`capabilities.py`). Empty if the machine does not say."""
     machine_version: int = 1
-    """That of the sender's code."""
+    """The `machine_version` of the sender's code."""
     release: bytes = b""
     """`Release.pack` for the sender's code, if its machine follows the rule of `machines/in_force.py`."""
     in_force: str = ""
@@ -67,23 +67,23 @@ class Report(NamedTuple):
     runs_calls: bool = False
     """True if that release is the sender's own."""
     usable_from: int = 0
-    """The first checkpoint of the sender after which only calls of `in_force` come. 0 if it can give no snapshot."""
+    """The sender's first checkpoint after which all calls are of the release `in_force`. 0 if it has no snapshot."""
     is_blank: bool = False
-    """True if that version is above 1, the sender has run no command, and it has heard of no lower version."""
+    """True if `machine_version` is above 1, the sender has run no command, and it has heard of no lower version."""
     expected: tuple[str, ...] = ()
-    """Until the switch to that version: the disk ids of the replicas that are linked to this voter, or may be soon."""
+    """Until the switch to `machine_version`: the disk ids of the replicas that are linked to this voter, or may be."""
     host: tuple[str, ...] = ()
     """`name=checksum` for traits of the sender's host (`host_check.py`)."""
     protocols: tuple[str, ...] = ()
-    """The protocols that the sender has from packages, besides the built-in ones."""
+    """The protocols that plug-in packages give the sender, besides the built-in protocols."""
     rtt_us: int = 0
     """The sender's longest round trip to a voter. It is rounded down to 10 ms, so that it seldom changes."""
     awaited_checkpoint: int = 0
-    """The sender waits until a majority holds the snapshot of this checkpoint, or a later one."""
+    """The number of a checkpoint. The sender waits until a majority holds its snapshot, or a later snapshot."""
     is_stopping: bool = False
     """True if the sender takes no more clients, and is about to stop cleanly."""
     may_call: bool = False
-    """True if the sender may propose a call that only its release can run. A stop that needs the last call waits."""
+    """True if the sender may still propose a call that only its release can run. A peer's last snapshot awaits that."""
     relies_on: tuple[str, ...] = ()
     """The names of the voters that must not stop yet, since the sender may pop elements. See `node/stop.py`."""
     load_ms: int = 0
@@ -95,7 +95,7 @@ class Report(NamedTuple):
     nearest: tuple[str, ...] = ()
     """The names of the voters to which the sender has measured a round trip, the nearest first."""
     stand_ins: tuple[str, ...] = ()
-    """`site=replica` for each site whose clients the sender sends to another replica than the site's own."""
+    """`site=replica` for each site whose clients the sender directs to a replica at another site."""
 
     def encode(self) -> bytes:
         """Return the fields that differ from their defaults, as a CBOR map."""

@@ -1,6 +1,6 @@
 """The rollback check, which stops a replica that runs on an older copy of its data directory.
 
-Such a replica has forgotten votes, and must not vote again. So replicas record how far each other's disks have got, and
+Such a replica has forgotten votes, and must not vote again. So replicas record the progress of each other's disks, and
 exchange these records in their hellos. `links.py` calls `RollbackCheck` at each handshake, and the driver waits for
 `RollbackCheck.introduced` before it serves. `storage/identity.py` has the rule that compares a record with a disk.
 
@@ -58,18 +58,17 @@ BOOTSTRAP_US: Final = 45_000_000
 """How long a replica that has met no peer waits for hellos. It covers a whole connection attempt, whose own timeouts
 usually end the wait."""
 CALL_US: Final = 500_000
-"""The time that a sole initial member allows for a peer to connect and send its hello, beyond the pause between
-attempts."""
+"""How long a sole initial member waits for a peer to connect and send its hello, on top of the peer's backoff."""
 NOTE_EVERY_US: Final = 10_000_000
-"""The interval at which the progress of all disks is stored. Too short: needless syncs. Too long: a copy that is
-younger than this is detected only by peers that have run since."""
+"""How often the progress of all disks is stored. Too short: needless syncs. Too long: a rollback by less than this
+interval is detected only by peers that have not restarted since."""
 KNOWN_MAX: Final = 3 * LEARNERS_MAX
 """The most peer records that are stored. To make space, the oldest record of a joined disk that neither votes nor is
 linked is dropped."""
 
 
 class Joined(StateFetched):
-    """An empty directory has become a learner or that of a machine, or forgets its peers. A new incarnation begins."""
+    """Restarts a replica whose empty directory has become a learner, taken a machine's name, or forgotten its peers."""
 
 
 class RollbackCheck:
@@ -90,26 +89,25 @@ class RollbackCheck:
         """`names` are the initial members' names by lane, or empty if this replica is not an initial member.
 
         `disk_history`, `reached` and `has_records` describe its own disk: the incarnations, the number of durable write
-        batches, and whether it holds any record of the engine. `is_plain_log` says that it was given no machine.
+        batches, and whether it holds any record of the engine. `is_plain_log` is True without a machine.
         """
         self.bootstrap = Bootstrap(hello, names, roster, peer_records)
         self.me = dataclasses.replace(hello, cluster_id=self.bootstrap.cluster_id)
-        """The lasting fields of this replica's hello. `hello` adds the others at each handshake."""
+        """The fields of this replica's hello that seldom change. `hello` adds the rest at each handshake."""
         self.roster = roster
         self.version = ClusterVersion(roster.voter_keys(), hello, peer_records)
         self._reached = reached
         self._has_records = has_records
         self._table = DiskTable(roster, peer_records, names)
         self._tables_differ = Signal()
-        """Set when a peer has reported other disks than this replica does."""
+        """Set when a peer's table of disks differs from this replica's."""
         self._names = tuple(names)
         self._disk_history = disk_history
         self._peer_records = peer_records
         self._judging = trio.Lock()
         """Serializes writes to the peer records, so that a peer is stored before the next hello is judged."""
         self.awaits_callers = len(names) == 1 and not has_records() and bool(roster.file.replica(hello.name).peer.port)
-        """True for a sole initial member without records, until `await_callers` returns. Its engine must not start
-        before."""
+        """True for a sole initial member without records, until `await_callers` returns. The engine waits too."""
         self._may_be_bootstrapping = trio.Event()
         """Set when `await_callers` has ended without a sign of an existing cluster."""
         peers = [peer.id for peer in roster.wanted()]
@@ -127,7 +125,7 @@ class RollbackCheck:
         """The `Hello.machine` of each voter whose hello has come, by name, even if it was refused."""
         self._is_plain_log = is_plain_log
         self._takes_machine = False
-        """True if this directory is new, and has to become that of the voters' unnamed machine."""
+        """True if this new directory was opened as a plain log, and must adopt the voters' unnamed machine."""
         self._is_disputed = False
         """True if this incarnation ends because a peer knows it by another disk."""
         self._forgets_peers = False
@@ -152,7 +150,7 @@ class RollbackCheck:
             await self._peer_records.rename_machine(MACHINE_UNNAMED)
         if self._joins:
             await self._peer_records.join(self._joins)
-        if self._forgets_peers and not self._has_taken_part:  # or a vote may be under way, and the next start decides
+        if self._forgets_peers and not self._has_taken_part:  # else a vote may be under way: leave it to the next start
             async with self._judging:
                 for key in list(self._peer_records.met):
                     self._peer_records.forget(key)
@@ -235,7 +233,7 @@ class RollbackCheck:
             raise Refused(self._outdated)
         if not is_acceptable:
             return
-        # A verdict would come too late: the peer would have stored this replica, and count it towards a majority.
+        # Refuse now. By the verdict, the peer would have stored this replica, and would count it towards a majority.
         if why_not := why_too_old(theirs):
             raise Refused(why_not)
         if self.bootstrap.is_waiting and (theirs.is_waiting or not theirs.home):
@@ -268,7 +266,7 @@ class RollbackCheck:
     def called(self, peer: PeerId) -> None:
         """Record that an attempt to dial the peer has succeeded or failed, so that the start no longer waits for it."""
         self._on_control.arrive(peer)
-        if not self.bootstrap.proposal:  # or all voters are up, and the link is only a few attempts away
+        if not self.bootstrap.proposal:  # with a proposal all voters are up, so keep waiting for the link
             self._introduced.arrive(peer)
 
     def controls(self) -> tuple[Control, ...]:
@@ -294,19 +292,20 @@ class RollbackCheck:
 
     @property
     def _is_empty(self) -> bool:
-        """True for an initial member that has neither sent a vote nor acknowledged a command."""
+        """True for an initial member whose directory is new, so that it has never voted or acknowledged a command."""
         return self.awaits_callers or (len(self._names) > 1 and not self._peer_records.met)
 
     @property
     def _has_taken_part(self) -> bool:
-        """True if this incarnation may have taken a message, or has a quorum by itself."""
+        """True if this incarnation may have received a message, or is a quorum by itself."""
         has_linked = any(peer.incarnation for peer in self.roster.peers.values())
         return self._is_introduced and (has_linked or self.roster.has_quorum)
 
     def _examine(self, expected: str | None, theirs: Hello) -> str:
         """Return why the peer is refused, or an empty text.
 
-        Record its machine, and tell the bootstrap. End this incarnation if the hello proves that it must not vote.
+        Also record the peer's machine, and tell the bootstrap. End this incarnation if the hello proves it must not
+        vote.
         """
         mine, known = self.hello(), self._peer_records.known(theirs.key)
         if not self._outdated and self._is_empty and is_bootstrapped(mine, theirs, self._disk_history, self._names):
@@ -315,7 +314,7 @@ class RollbackCheck:
         if theirs.is_voter and not foreign(mine, theirs):
             self.machines[theirs.name] = theirs.machine
             if self._is_plain_log and theirs.machine == MACHINE_UNNAMED and not self._peer_records.met:
-                self._takes_machine = True  # or the directory would refuse the machine once the argument is back
+                self._takes_machine = True  # or the directory would refuse the machine once the program passes it
                 self._outdated = self._outdated or f"{mine.name} lacks the state machine that {theirs.name} runs"
         why_not = refusal_reason(mine, theirs, names=self._names, expected=expected, known=known)
         if not (why_not or self._outdated):
@@ -345,7 +344,7 @@ class RollbackCheck:
         dispute = self._table.dispute(theirs.name, disks_shown(theirs), theirs.configuration)
         rollback = outdated(self._disk_history, self._reached(), theirs, lane)
         other_disk = own_dispute(mine, theirs, self.roster.newest)
-        # Only an initial member is sure to be dialed at the next start, before this replica takes a message.
+        # Only an initial member is sure to be dialed at the next start, before this replica receives a message.
         may_forget = mine.is_initial_member and theirs.is_initial_member
         if rollback:
             self._outdated = rollback
@@ -379,7 +378,7 @@ class RollbackCheck:
         self.follow()
 
     async def _write_down(self, theirs: Hello) -> None:
-        """Store an accepted peer, the disks that it knows, and its cluster if none is stored. Raises StorageError."""
+        """Store an accepted peer, the disks that it knows, and its cluster id if there is none. Raises StorageError."""
         if not self.me.home:
             await self._peer_records.join(theirs.home)
             self.me = dataclasses.replace(self.me, cluster_id=theirs.home)

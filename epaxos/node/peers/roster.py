@@ -4,8 +4,8 @@ The driver creates the `Roster`. The links keep their state in its `Peer` object
 state. The engine knows a peer only by `Peer.id`, which stays the same for the whole incarnation.
 
 A peer is identified by its disk id. Names and addresses may pass from one disk to another, so they are hints, and the
-handshake shows which disk has answered. An initial member that was never met has no disk id yet: its member id stands
-for it.
+handshake shows which disk has answered. An initial member that was never met has no disk id yet, and goes by its member
+id.
 """
 
 import itertools
@@ -79,16 +79,15 @@ class Peer:
         self.blocks_writes = False
         """True if the engine was told that the peer's memory limit blocks writes. Only the memory of voters counts."""
         self.counted_free_bytes = 0
-        """The peer's free memory as the engine was told it."""
+        """The peer's free memory, as last reported to the engine."""
         self.listening = 0
-        """The number of inbound connections from the peer that are being read. One paused by a full inbox does not
-        count."""
+        """The number of inbound connections from the peer that are being read, and not paused by a full inbox."""
         self.reads = 0
         """The number of reads that have brought data from the peer. The timeouts watch it for changes."""
         self.rtt_us: int | None = None
         """The last measured round-trip time, or None if the current outbound connection has measured none."""
         self.is_too_far = False
-        """True if the peer's last call brought an acceptable hello, and then exceeded the timeout of the handshake."""
+        """True if the peer's last connection brought an acceptable hello, but its handshake then timed out."""
         self.incarnation = 0
         """The peer's highest incarnation met since this replica started. Connections to an earlier one are dead."""
         self.seen = Signal()
@@ -98,7 +97,7 @@ class Peer:
         self.inbound: trio.CancelScope | None = None
         """The cancel scope of the current inbound connection, or None. Cancelling it closes the connection."""
         self.other_connection: OtherConnection | None = None
-        """The current inbound connection, if the peer's release knows copies."""
+        """The current inbound connection, which also carries duplicates (`duplicates.py`), or None."""
         self.copied_bytes = 0
         """The bytes that were sent to the peer a second time, since the link was lossy."""
         self.lost_s = -math.inf
@@ -111,7 +110,7 @@ class Peer:
 
     @property
     def has_reported(self) -> bool:
-        """True if the peer is linked, and its report has come by the present link."""
+        """True if the peer is linked, and its report has come over the present inbound connection."""
         return self.is_linked and self.reported_on is self.inbound
 
     def send_control(self, *items: Control | Report) -> None:
@@ -131,10 +130,7 @@ class Peer:
         self.outbox.put(now_us(), with_checksum(encode_link_frame(RELAYED, data)))
 
     def meet(self, incarnation: int) -> None:
-        """Record the incarnation in the peer's hello.
-
-        If it is a newer one, close the connections to the earlier one.
-        """
+        """Record the incarnation in the peer's hello. If it is new, close the connections to the earlier one."""
         if incarnation > self.incarnation:
             self.incarnation = incarnation
             self.disconnect()
@@ -162,20 +158,19 @@ class Roster:
         self.file = file
         """The contents of this replica's `cluster.toml`. Its list of replicas may be out of date."""
         self.meters: Meters = {}
-        """The driver sets it."""
+        """The engine's meters of the links. `assembly.py` sets it."""
         self.delays_us = delays_us
         self._peer_records = peer_records
         self._queue_bytes = queue_bytes
         self.peers: dict[PeerId, Peer] = {}
         """All known peers by id, this replica included."""
         self.names: dict[PeerId, str] = {}
-        """The peers' names by id, for the event log. The log outlives the engine, which a `Peer` would keep in
-        memory."""
+        """The peers' names by id, for the event log. The log outlives the engine, so it must hold no `Peer`."""
         self._by_disk: dict[str, Peer] = {}
         self._by_member: dict[MemberId, Peer] = {}
         self._ids = itertools.count(NOBODY + 1)
         self._voters: tuple[Configuration | None, tuple[Peer, ...]] = None, ()
-        """The last question to `voters`, which each ping repeats, and its answer. Only a hello can change that."""
+        """Caches `voters`, which runs at each ping: its last argument and result. A hello clears the cache."""
         self.me = self.of_hello(hello)
         """The entry of this replica itself."""
         own = file.replica(hello.name)
@@ -267,7 +262,7 @@ class Roster:
     def longest_rtt_us(self) -> int:
         """The longest round trip from this replica to a linked voter, or 0 if none is known.
 
-        Each link counts with its distance, so one stall of a process changes nothing.
+        Each link counts with its `distance_us`, not its last round trip, so one stall of a process changes nothing.
         """
         meters = self.meters
         voters = self.voters(self.newest)
@@ -293,7 +288,7 @@ class Roster:
         return [peer for peer in self.peers.values() if peer.inbound is not None and peer not in voters]
 
     def met_since(self, time_s: float) -> Iterator[tuple[str, str]]:
-        """Yield name and disk of each peer that has lost a link since that trio time. -inf gives all ever met."""
+        """Yield name and disk of each peer that has lost a link since that trio time. -inf yields every peer met."""
         for key, record in self._peer_records.met.items():
             peer = self._by_disk.get(record.disk)
             if (-math.inf if peer is None else peer.lost_s) >= time_s:
@@ -320,7 +315,7 @@ class Roster:
         return {member: each.disk for member, each in self._by_member.items() if each.disk} | disks_of(self.newest)
 
     def refusal_reason(self, theirs: Hello) -> str:
-        """Return why a hello has the place of another name, or is one learner too many, or an empty text."""
+        """Return why a hello claims the disk or member id of another name, or is one learner too many, or ""."""
         peer = self._by_disk.get(theirs.disk)
         for known in (peer, self._by_member.get(theirs.replica) if theirs.is_initial_member else None):
             if known is not None and known.name != theirs.name:
@@ -335,7 +330,8 @@ class Roster:
     def wanted(self) -> list[Peer]:
         """Return the peers to dial: the voters, the connected learners, and without a quorum the rest of the file.
 
-        A caller is called back, so that a replica finds the cluster after all the peers that it knew have left.
+        A peer that connects is dialed back, so that a replica finds the cluster after all the peers that it knew have
+        left.
         """
         found = dict.fromkeys((*self.voters(self.configuration), *self.others(), *self.learners()))
         names = {peer.name for peer in found}

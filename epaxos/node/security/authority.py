@@ -59,7 +59,7 @@ class _Request(NamedTuple):
 
 
 class Authority:
-    """The files in `tls.dir`. `ca.key` is the key of the CA that signs, which another tool may have made.
+    """Manages the files in `tls.dir`. `ca.key` is the key of the signing CA, which another tool may have made.
 
     New files replace the old ones only after all of them have passed a handshake. All methods raise ConfigError.
     """
@@ -97,14 +97,14 @@ class Authority:
         self._issue(requests, days)
 
     def add_ca(self) -> None:
-        """Make a CA that signs from now on. The earlier ones stay trusted."""
+        """Make a new CA, which signs from now on. The earlier CAs stay trusted."""
         _certificates(self.tls.ca_path)
         if self.key_path.exists() and not re.fullmatch(_OWN_CA, _common_name(self._signer()[0][0].subject)):
             raise ConfigError(f"{self.key_path} is the key of another tool's CA, and would be lost: first move it away")
         self._new_ca(read(self.tls.ca_path).rstrip() + b"\n")
 
     def drop_old_cas(self) -> None:
-        """Trust only the CA that signs, and those above it."""
+        """Trust only the signing CA, and the CAs above it."""
         cas, trusted = self._signer()[0], _certificates(self.tls.ca_path)
         kept = [each for each in trusted if each in cas]
         if old := [str(pair[0]) for pair in self._issued() if not _is_issued(pair[0], kept)]:
@@ -162,7 +162,7 @@ class Authority:
         return {pair: _certificates(pair[0])[0] for pair in (*replicas, *clients) if pair[0].exists()}
 
     def _issued(self) -> dict[Pair, x509.Certificate]:
-        """Return the certificates whose chain leads to a trusted one."""
+        """Return the certificates whose chain leads to a trusted CA."""
         trusted = self._trusted()
         return {pair: each for pair, each in self._found().items() if _is_issued(pair[0], trusted)}
 
@@ -196,7 +196,7 @@ class Authority:
             raise ConfigError("every certificate and key needs a file of its own: put {name} into tls.cert and tls.key")
 
     def _signer(self) -> tuple[list[x509.Certificate], _CaKey]:
-        """Return the CA that signs with those above it, and its key. An intermediate CA may be in any chain."""
+        """Return the signing CA with the CAs above it, and its key. An intermediate CA may be in any issued chain."""
         if not os.path.exists(self.key_path):
             raise ConfigError(
                 f"there is no {self.key_path}: run this where `epaxos certs new` has made the CA, or put the key of "
@@ -369,10 +369,10 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 @contextmanager
 def _replacing() -> Iterator[Callable[[Path, bytes, int], Path]]:
-    """Yield a function that writes the new content of a file beside it, and returns where.
+    """Yield a function that writes the new content of a file to a temporary file, and returns that file's path.
 
-    The files are replaced if the block ends without an error, each in one step: a running replica reads them. A file
-    keeps its mode and, under root, its owner.
+    The files are replaced if the block ends without an error, each atomically, since a running replica reads them. A
+    file keeps its mode and, under root, its owner.
     """
     staged: dict[Path, Path] = {}
 

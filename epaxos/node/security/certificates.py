@@ -1,4 +1,4 @@
-"""From PEM files to TLS contexts. Each load makes new contexts, so a failed one changes nothing."""
+"""Makes TLS contexts from PEM files. Each load makes new contexts, so a failed load changes nothing."""
 
 import os
 import ssl
@@ -19,7 +19,7 @@ RENEW_SHARE: Final = 0.25
 """A renewal is overdue in the last `RENEW_BEFORE_S` of a certificate, or in this share of its life if that is shorter.
 Tools that renew short-lived certificates do so when a third is left."""
 _VERDICTS_MAX: Final = 256
-"""The most chains whose verdict is kept. Many connections show the same one."""
+"""The most chains whose verdict is cached. Many connections show the same chain."""
 
 
 class Loaded(NamedTuple):
@@ -39,11 +39,11 @@ class Loaded(NamedTuple):
 
 
 Verified = WeakKeyDictionary[TlsStream, Loaded]
-"""Connections -> the files that have verified the chain of the other end."""
+"""For each connection, the contexts that verified the chain of its other end."""
 
 
 class Certificates:
-    """The last files of a replica that could be loaded. Raises ConfigError."""
+    """The TLS contexts of a replica, from the last files that could be loaded. Raises ConfigError."""
 
     def __init__(self, tls: TlsConfig, cluster: str, name: str) -> None:
         self._arguments = tls, cluster, name
@@ -64,7 +64,7 @@ class Certificates:
 
 
 certificates_of = cache(Certificates)
-"""One for each process: a replica that restarts itself on a fetched snapshot must outlive broken files, too."""
+"""Caches `Certificates` for the process, so that a restart on a fetched snapshot survives broken files too."""
 
 
 def read(path: Path) -> bytes:
@@ -154,7 +154,7 @@ def _shake_hands(calling: ssl.SSLContext, answering: ssl.SSLContext) -> Cipher:
 
 
 def _lasting_path(caller: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Path]) -> list[Certificate]:
-    """Return the certificates whose expiry ends the trust in a replica's own. `caller` has verified it."""
+    """Return the certificates whose expiry would end the trust in a replica's certificate, which `caller` verified."""
     path = caller.verified_path()
     trusted: list[tuple[Certificate, bytes]] = sorted(
         zip(trusting.get_ca_certs(), trusting.get_ca_certs(binary_form=True), strict=True),
@@ -176,7 +176,7 @@ def _lasting_path(caller: Cipher, trusting: ssl.SSLContext, pair: tuple[Path, Pa
 
 
 def _renew_at_s(path: Sequence[Certificate]) -> int:
-    """Return when a renewal is overdue. A CA counts as short-lived only if the replica's certificate is so too."""
+    """Return when a renewal is overdue. A CA counts as short-lived only if the replica's certificate is too."""
     lives_s = [_expiry_s(each) - ssl.cert_time_to_seconds(each["notBefore"]) for each in path]
     return min(
         _expiry_s(each) - min(RENEW_BEFORE_S, int(RENEW_SHARE * max(life_s, lives_s[0])))
@@ -214,9 +214,9 @@ def _client_context(
 
 
 def _context(ca: Path | None, pair: tuple[Path, Path] | None, *, is_server: bool) -> ssl.SSLContext:
-    """Return a context that demands a certificate from `ca`, if any. Python's defaults differ between releases."""
+    """Return a context that demands a certificate from `ca`, if given. It relies on none of Python's defaults."""
 
-    def passphrase() -> bytes:  # OpenSSL would ask on the terminal
+    def passphrase() -> bytes:  # without this, OpenSSL would ask on the terminal
         raise ConfigError(f"{files}: the key is encrypted. Store it without a passphrase")
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)

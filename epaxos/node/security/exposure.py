@@ -1,6 +1,6 @@
-"""The rule for open ports: those that other machines can use without a password, a key or a certificate.
+"""The rule against *open* ports, which other machines can use without a password, a key or a certificate.
 
-A replica has none, unless its file says `trusted_network = true`.
+A replica must have no open port, unless its file says `trusted_network = true`.
 """
 
 from collections.abc import Iterable
@@ -17,10 +17,10 @@ _HOW_TO_CLOSE: Final = 'as the manual shows in "Close a running cluster"'
 
 
 def why_open(config: Config, peers: Iterable[Address], clients: Iterable[Address]) -> str:
-    """Return which of these listen addresses are open against the rule, with both remedies, or an empty text.
+    """Return an error that names the open ports among these listen addresses, and both remedies, or an empty text.
 
-    A table `[tls]` counts as the operator's decision about the peers: a running cluster can move to TLS only through
-    the mode `optional`.
+    With a table `[tls]`, the peer port never counts as open, since a running cluster can move to TLS only through the
+    mode `optional`.
     """
     unguarded = {
         "`peer_key`": [] if config.peer_key or config.tls else _remote(peers),
@@ -37,7 +37,7 @@ def why_open(config: Config, peers: Iterable[Address], clients: Iterable[Address
 
 
 def check_ports(config: Config, peers: Iterable[Address], clients: Iterable[Address]) -> None:
-    """Raise ConfigError if one of these listen addresses is open against the rule."""
+    """Raise ConfigError if one of these listen addresses is an open port."""
     why = why_open(config, peers, clients)
     if why:
         raise ConfigError(why)
@@ -50,14 +50,14 @@ def addresses_of(listeners: Iterable[trio.SocketListener]) -> list[Address]:
 
 
 class Exposure:
-    """Follows what the ports of a running replica ask of other machines."""
+    """Tracks which ports of a running replica are open or unencrypted, for the status and the event log."""
 
     def __init__(self, config: Config, peers: Iterable[Address], log: Log) -> None:
         """`peers` has the address of the peer port, unless another network replaces TCP."""
         self._log = log
         self._peers = _remote(peers)
         self._clients: list[Address] = []
-        """The client ports that other machines reach, and whose logins are those of the configuration."""
+        """The client ports that other machines reach, except those with a password of their own."""
         self.reload(config)
         self._warn_if_plain("peers", config.peer_tls, self._peers)
 
@@ -77,7 +77,7 @@ class Exposure:
         }
 
     def listening_for_clients(self, listeners: Iterable[trio.SocketListener], *, has_password: bool = False) -> None:
-        """Take note of client ports. With `has_password` they ask for one, whatever the configuration says."""
+        """Record new client ports. With `has_password` they ask for a password, whatever the configuration says."""
         config = self._config
         addresses = _remote(addresses_of(listeners))
         self._warn_if_plain("clients", config.client_tls, addresses)

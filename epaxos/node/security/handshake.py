@@ -17,9 +17,9 @@ FIRST_BYTES: Final = (b"\x16", b"\x15")
 NEEDS_TLS: Final = "ERR this port takes only TLS: use rediss://, redis-cli --tls, or [tls] in the client's cluster.toml"
 """The reply to a client that sends plain text."""
 PEER_KEY_NAME: Final = "peer-key.epaxos.invalid"
-"""The server name (SNI) by which a client asks for the certificate of `peer_key`, at a port that has another too."""
+"""The server name (SNI) by which a client asks for the certificate of `peer_key`, if the port has another too."""
 CPU_SHARE: Final = 0.5
-"""The most of the loop's time that the handshakes of one port take."""
+"""The largest share of the event loop's time that the handshakes of one port may take."""
 
 
 class Plain(ConnectionError):
@@ -27,22 +27,22 @@ class Plain(ConnectionError):
 
 
 class Unnamed(ConnectionError):
-    """The certificate of the other end is trusted, but is not that of a replica of any cluster."""
+    """The certificate of the other end is trusted, but names no replica of any cluster."""
 
 
 class Pace:
-    """Admits the handshakes of a port one at a time, with rests in which the replica serves.
+    """Admits the handshakes of a port one at a time, with pauses in which the replica serves.
 
-    The newest goes first. In a long queue the oldest clients have given up and called again, so none would get in.
+    The newest connection goes first. In a long queue the oldest clients have already given up, so none would succeed.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[trio.Event, None] = {}
-        """In the order of arrival. The event that is set has the next place."""
+        """An event for each waiting handshake, in the order of arrival. The handshake whose event is set goes next."""
         self._free_s = -math.inf
 
     async def admit(self, limit: trio.CancelScope) -> None:
-        """Wait for the next place. The wait does not count against `limit`: it is not the other end's fault."""
+        """Wait until this handshake may run. The wait does not count against `limit`: the client is not at fault."""
         left_s, limit.deadline = limit.deadline - trio.current_time(), math.inf
         is_next = trio.Event()
         if not self._waiting:
@@ -58,7 +58,7 @@ class Pace:
         limit.deadline = trio.current_time() + left_s
 
     def charge(self, step: Callable[[bytes], bool], data: bytes) -> bool:
-        """Run a step of a handshake, and delay the next admission for it."""
+        """Run a step of a handshake, and delay the next admission in proportion to the time that it took."""
         began_s = trio.current_time()
         try:
             return step(data)
@@ -69,8 +69,8 @@ class Pace:
 async def call(under: trio.abc.Stream, context: ssl.SSLContext, cluster: str, host: str | None = None) -> TlsStream:
     """Encrypt a new connection to a replica of the cluster, or close it. Raises OSError. Sets no time limit.
 
-    If the context checks the host's name, that takes the place of the cluster's. Otherwise it may raise `Unnamed`.
-    A client that has `peer_key` and only an endpoint passes no `cluster`: the key vouches for the replica.
+    A context that checks the host's name replaces the check of the cluster's name, which may raise `Unnamed`. A client
+    that has `peer_key` and only an endpoint passes no `cluster`: the key vouches for the replica.
     """
     stream = TlsStream(under)
     try:
@@ -135,7 +135,7 @@ async def receive(under: trio.abc.Stream) -> bytes:
 
 
 async def _step(under: trio.abc.Stream, cipher: Cipher, shake: Callable[[bytes], bool], data: bytes) -> bool:
-    """Take bytes and send the answer, or the alert. Return True when the handshake is complete."""
+    """Process received bytes, and send the answer or the alert. Return True when the handshake is complete."""
     try:
         is_done = shake(data)
     except ssl.SSLError as error:

@@ -46,7 +46,7 @@ def contexts_of(config: Config, name: str = "client") -> Loaded:
 
 @cache
 def derived(peer_keys: tuple[bytes, ...], cluster: str, name: str) -> Loaded:
-    """Return contexts that show a certificate of the first key, and trust those of all keys. Raises ConfigError."""
+    """Return contexts that show a certificate from the first key, and trust every key's CA. Raises ConfigError."""
     authorities = [_Authority(key) for key in peer_keys]
     own_key = Ed25519PrivateKey.generate()
     own_uri = x509.UniformResourceIdentifier(member_uri(cluster, name))
@@ -56,19 +56,19 @@ def derived(peer_keys: tuple[bytes, ...], cluster: str, name: str) -> Loaded:
     try:
         with _private_file(trusted) as ca_path, _private_file(own) as own_path:
             return load(TlsConfig(clients="off", ca=ca_path, cert=own_path, key=own_path), cluster, name)
-    except ConfigError:  # the files are sound, so only a policy can refuse them
+    except ConfigError:  # the files are valid, so only a policy of OpenSSL can refuse them
         raise ConfigError(_FORBIDDEN) from None
     except OSError as error:
         raise ConfigError(f"`peer_key` needs a temporary file: {error.strerror}. Set TMPDIR to a folder") from None
 
 
 class _Authority:
-    """The CA of a key. All releases must derive the same, or their replicas could not connect to each other."""
+    """The CA of a key. Every release must derive the same CA, or their replicas could not connect to each other."""
 
     def __init__(self, peer_key: bytes) -> None:
         seed = HKDF(SHA256(), _SEED_BYTES, None, b"epaxos peer CA").derive(peer_key)
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
-        # With its own name, the CA of another key is reported as unknown. Otherwise its signatures would look corrupt.
+        # Each key's CA has its own name, so that a wrong key shows as an unknown CA, and not as a corrupt signature.
         self._name = _name(f"peer_key {hashlib.sha256(self._key.public_key().public_bytes_raw()).hexdigest()[:16]}")
 
     def certificate(self) -> bytes:

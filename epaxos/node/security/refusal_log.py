@@ -1,4 +1,4 @@
-"""Log lines about refused clients, at a bounded rate."""
+"""Limits the rate of log lines about refused clients."""
 
 import math
 from typing import Final
@@ -11,14 +11,14 @@ LINES_MAX: Final = 32
 
 
 class Refusals:
-    """Lets each cause of each host into the log once in a period."""
+    """Lets each pair of a host and a cause into the log once in `PERIOD_S`."""
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, str]] = set()
         self._until_s = -math.inf
 
     def should_log(self, address: str, why: str) -> bool:
-        """Take note of a refusal. Return True if it is to be logged."""
+        """Record a refusal. Return True if it should be logged."""
         if trio.current_time() >= self._until_s:
             self._logged, self._until_s = set(), trio.current_time() + PERIOD_S
         refusal = address.rpartition(":")[0], why

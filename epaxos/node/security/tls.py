@@ -23,16 +23,16 @@ from epaxos.runtime.clock import next_tick
 from epaxos.runtime.signal import Signal
 
 LOOK_EVERY_S: Final = 1.0
-"""How often the files are compared with those in use. They are loaded when two looks agree: copying takes a moment."""
+"""How often the certificate files are checked. They are loaded once two checks agree, since copying takes a moment."""
 RETRY_S: Final = 30.0
-"""The pause before files that failed are tried again. A certificate may not have been valid yet."""
+"""The pause before files that failed to load are tried again. A certificate may not have been valid yet."""
 PLAIN_AFTER_S: Final = 0.25
-"""Where TLS is optional, a peer that sends nothing for this long is plain: it waits for the hello of the called end.
-A TLS peer sends at once, so the round trip does not matter."""
+"""Where TLS is optional, a peer that sends nothing for this long speaks plain text: it awaits this replica's hello. A
+TLS peer sends at once, so the round trip does not matter."""
 RENEW_EVERY_S: Final = 2.0
-"""The pause between two connections from peers that end because their CA was removed."""
+"""The pause between closing two inbound connections of peers whose CA was removed."""
 REVOKE_AFTER_S: Final = 10.0
-"""This long after a reload, a call that a removed CA has vouched for ends even if no new one has replaced it."""
+"""This long after a reload, an outbound connection whose CA was removed is closed, even without a replacement."""
 WARN_EVERY_S: Final = 6 * 3_600
 """The pause between two warnings about the same certificates."""
 _DAY_S: Final = 86_400
@@ -62,7 +62,7 @@ class Tls:
         self._derived: Loaded | None = None
         """The contexts that come from `peer_key`, for peers and for clients that have it. No reload changes them."""
         if config.peer_key is not None:
-            from epaxos.node.security.peer_key import contexts_of  # its library takes 12 MB
+            from epaxos.node.security.peer_key import contexts_of  # imported late: `cryptography` takes 12 MB
 
             self._derived = contexts_of(config, name)
         files = config.tls_files
@@ -121,7 +121,7 @@ class Tls:
         raise TimeoutError("the TLS handshake did not end in time")
 
     def answer(self, under: trio.abc.Stream) -> trio.abc.Stream:
-        """Return the stream for an accepted peer. Its first use does the handshake, within the caller's bounds."""
+        """Return the stream for an accepted peer. Its first use runs the handshake, under the caller's timeout."""
         return under if self._peers == "off" else TlsStream(under, self._open_peer)
 
     async def _open_peer(self, stream: TlsStream) -> None:
@@ -142,7 +142,7 @@ class Tls:
 
     @property
     def for_clients(self) -> ssl.SSLContext | None:
-        """The context of the client port, or None if that takes no TLS. Any thread may ask."""
+        """The context of the client port, or None if that takes no TLS. Any thread may read this."""
         if self._clients == "off":
             return None if self._derived is None else self._derived.for_clients
         context = self._certificates.loaded.for_clients
@@ -191,7 +191,7 @@ class Tls:
     # --------------------------------------------------------------------------------------------------------- reload
 
     async def run(self) -> None:
-        """Follow the files, if there are any, until cancelled."""
+        """Reload the certificate files when they change, and warn of their expiry, until cancelled."""
         if self._has_files:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._follow_files)
@@ -240,7 +240,7 @@ class Tls:
             self._outdated.set()
 
     async def _renew_connections(self, nursery: trio.Nursery) -> None:
-        """After a reload, mark the calls as outdated, and end the connections whose chain is no longer trusted."""
+        """After a reload, have outbound connections replaced, and close inbound ones that are no longer trusted."""
         certificates = self._certificates
         while True:
             await self._outdated.wait()
@@ -249,13 +249,13 @@ class Tls:
                     stream.outdated.set()
                     nursery.start_soon(self._end_if_revoked, stream)
             outdated = [stream for stream, then in certificates.streams.items() if then is not certificates.loaded]
-            for stream in sorted(outdated, key=lambda each: each.members):  # clients do not wait for the pauses
+            for stream in sorted(outdated, key=lambda each: each.members):  # clients first: they need no pause
                 certificates.streams[stream] = certificates.loaded
                 has_ended = self._is_revoked(stream) and stream.hang_up(_REVOKED)
                 await trio.sleep(RENEW_EVERY_S if has_ended and stream.members else 0)
 
     async def _end_if_revoked(self, call: TlsStream) -> None:
-        """Leave the links time to replace an outdated call, and then end it if its chain is no longer trusted."""
+        """Give the links time to replace an outbound connection. Then close it if its chain is no longer trusted."""
         await trio.sleep(REVOKE_AFTER_S)
         if self._is_revoked(call):
             call.hang_up(_REVOKED)
@@ -269,12 +269,12 @@ class Tls:
             self._outdated.set()
 
     def _is_revoked(self, stream: TlsStream) -> bool:
-        """True if the current files do not trust the other end. An expiry does not count: it would end the quorum."""
+        """True if the current files do not trust the other end. Expiry is ignored, or it would end the quorum."""
         assert stream.cipher is not None
         return not self._certificates.loaded.trusts(stream.cipher.chain())
 
 
 def _show_if_asked(of_key: ssl.SSLContext, end: ssl.SSLObject, server_name: str | None, _: ssl.SSLSocket) -> None:
-    """Show the certificate of `peer_key` to a client that asks for it. OpenSSL keeps any demand for a client's own."""
+    """Show the certificate of `peer_key` to a client that asks for it. A client certificate is still required."""
     if server_name == handshake.PEER_KEY_NAME:
         end.context = of_key

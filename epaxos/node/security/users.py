@@ -35,7 +35,7 @@ class Users:
         self._refusals = Refusals()
 
     def log_in(self, name: bytes | None, password: bytes, address: str) -> UserConfig | None:
-        """Return the user if the password is right. The time shows neither the password nor its length."""
+        """Return the user if the password is right. The timing reveals neither the password nor its length."""
         name = DEFAULT_USER.encode() if name is None else name
         if self.anonymous is not None:
             return self.anonymous if name == DEFAULT_USER.encode() else None
@@ -43,14 +43,14 @@ class Users:
         given = _digest(password)
         if hmac.compare_digest(given, digests[0]) | hmac.compare_digest(given, digests[-1]):
             return user
-        # An unknown name may be a password in the wrong place.
+        # Never log an unknown name: it may be a password in the wrong place.
         why = "no such user" if user is None else f"wrong password for {user.name}"
         if self._log is not None and self._refusals.should_log(address, why):
             self._log.event("auth_failed", f"client {address}: {why}")
         return None
 
     def current(self, user: UserConfig) -> UserConfig | None:
-        """Return the user of a connection that logged in before a reload, or None if it has lost any right since."""
+        """Return the present settings of a logged-in user, or None if a reload has taken away any of its rights."""
         if user is _ANONYMOUS:
             return self.anonymous
         found, _ = self._known.get(user.name.encode(), (None, ()))
