@@ -54,7 +54,8 @@ class NumberSet:
             self._highs[-1] = self.last = number
             return
         self.last = max(self.last, number)
-        lows, highs = self._lows, self._highs
+        lows = self._lows
+        highs = self._highs
         at = bisect_right(lows, number)
         joins_left = at > 0 and highs[at - 1] == number - 1
         joins_right = at < len(lows) and lows[at] == number + 1
