@@ -1,1 +1,1 @@
-"""Bytes on sockets: the loop, endpoints, frames, TCP and TLS streams."""
+"""Moves bytes on sockets: addresses, the socket loop, endpoints, frames, TCP and TLS streams."""

@@ -6,8 +6,8 @@
 
 The zstd frame holds the frame of one message, with its checksum. Each message is compressed alone and before it is
 queued. So it is compressed once for all peers, and no short message waits for the bytes of a later one. The outbox, the
-link's meter and the copies of a lossy link all count the bytes that really travel. And the size of a message reveals
-nothing about any other message (SECURITY.md).
+link's meter and the duplicates of a lossy link all count the bytes that really travel. And the size of a message
+reveals nothing about any other message (SECURITY.md).
 """
 
 from typing import Final
@@ -33,13 +33,13 @@ A receiver looks at its inbox only after each read. Without this bound, one read
 into it, and the buffers of a link could hold hours of outdated messages.
 """
 _LEVEL: Final = 1
-"""Level 3 takes twice the time, and saves another 2 % of JSON. Level 1 also passes over random bytes at 1 GB/s."""
+"""The zstd level. Level 3 takes twice the time to save another 2 % of JSON. Level 1 skips random bytes at 1 GB/s."""
 
 
 def compressed(frame: bytes) -> bytes:
     """Return the `ZSTD` frame for the frame of a message, or that frame itself if less than an eighth would be saved.
 
-    Both have their checksums. It needs `HAS_ZSTD`.
+    Both frames include their checksums. Call this only if `HAS_ZSTD`.
     """
     data = zstd.compress(frame, _LEVEL)
     if 8 * len(data) > 7 * len(frame):

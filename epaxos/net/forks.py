@@ -1,7 +1,6 @@
-"""Takes a replica's sockets from a forked child, such as a worker of `multiprocessing`.
+"""Keeps a forked child, such as a worker of `multiprocessing`, from inheriting a replica's sockets.
 
-For as long as the child lived, a restart would find the ports in use, and the other end of a closed connection would
-see no end.
+Otherwise, while the child lived, a restart would find the ports in use, and closing a connection would not end it.
 """
 
 import os
@@ -20,7 +19,7 @@ _SOCKETS: Final[weakref.WeakSet[_Socket]] = weakref.WeakSet()
 
 
 def not_inherited[S: _Socket](socket: S) -> S:
-    """Return a socket, which no forked child will keep."""
+    """Register a socket so that no forked child keeps it, and return it."""
     _SOCKETS.add(socket)
     return socket
 

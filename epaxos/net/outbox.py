@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Final
 
 LARGE_BYTES: Final = 1 << 14
-"""A frame of at least this size is not queued while a copy of it is in transit. Protocols repeat a message after a few
-round trips. On a slow link a large one takes far longer, and its copies would crowd out everything else."""
+"""A frame of at least this size is not queued while an equal frame is in transit. Protocols repeat a message after a
+few round trips. On a slow link a large frame takes far longer, so its repeats would crowd out everything else."""
 
 
 class Outbox:
@@ -76,7 +76,7 @@ class Outbox:
         self._wake()
 
     def arrived(self, frames: int) -> None:
-        """Record that the peer has read all frames up to this value of `queued`. Large ones may then be repeated."""
+        """Record that the peer has read all frames up to this value of `queued`. They may then be repeated."""
         self._large = {ends: number for ends, number in self._large.items() if number > frames}
 
     def take(self, now_us: int, max_bytes: int) -> bytes:

@@ -10,7 +10,7 @@ A backup from memory has its manifest last: the size and the hash of a state are
 readers of all releases find it there too.
 
 The backup of a plain log has format 2, and no snapshot. Its batches are all that the replica retains, Barriers too.
-Each follows a record with its checkpoint and its void places, so that its entries keep their offsets.
+Each follows a record with its checkpoint and its void commands, so that its entries keep their offsets.
 
 The backup of a machine has format 3 if it also has the *retained* batches before its snapshot. They follow the parts,
 each as CBOR [checkpoint, row], with the row of `engine/log/pages.py`. They are for consumers, and never run again.
@@ -72,12 +72,12 @@ _RESULTS: Final = 6
 _PARTIAL: Final = ".partial"
 _READ_BYTES: Final = 1 << 20
 _HELD_BYTES_MAX: Final = 1 << 26
-"""More than any batch or manifest has. A longer one is damaged, and is not held in memory."""
+"""More than any batch or manifest has. A longer record is damaged, and is not held in memory."""
 SYNC_BYTES: Final = 8 << 20
-"""A draft is synced at this interval. The syncs of a replica on the same disk wait for each of these."""
+"""A draft is synced after this many bytes. A replica's sync on the same disk may have to wait for that much."""
 
 WRITE_WITHIN_S: Final = 600.0
-"""How long the output of a backup may take nothing, as when a pipe has no reader."""
+"""How long the output of a backup may block, as a pipe without a reader does."""
 _LOOK_S: Final = 0.1
 
 Progress = Callable[[str], object]
@@ -108,19 +108,20 @@ class Standing(enum.IntEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """Where a backup comes from. Later releases may add fields."""
+    """The origin and the contents of a backup. Later releases may add fields."""
 
     cluster: str
     machine: str
     secret: str
-    """Its fingerprint."""
+    """The fingerprint of the cluster's secret."""
     created_us: int
     release: str = VERSION
     cluster_version: int
     sources: list[str]
-    """The replicas whose data it has."""
+    """The names of the replicas whose data the backup has."""
     complete: bool = True
-    """False if writes may be missing that were acknowledged before it began, or entries that an archive retains."""
+    """False if the backup may lack writes that were acknowledged before it began, or entries that an archive
+    retains."""
     short_history: bool = False
     """True if the sources have lost old entries of an archive. `complete` is False then.
 
@@ -131,7 +132,7 @@ class Manifest:
     stale: bool = False
     """True if one replica gave its state without asking the others. `complete` is False then."""
     from_memory: bool = False
-    """True if the state is that in one replica's memory, which nothing has checked. `stale` is True then."""
+    """True if the state was copied from one replica's memory, unchecked. `stale` is True then."""
     loss: str = ""
     """Why the object in a backup from memory would not be loaded as it was, or an empty text."""
     age_ms: int | None = None
@@ -147,11 +148,11 @@ class Manifest:
     local_reads: list[str] = field(default_factory=list)
     """The prefixes of the lease table. A restore begins without them, since their leaseholders are gone."""
     executed: int | None = None
-    """The commands that its replicas had executed, with the Barriers that it omits. An older backup lacks it."""
+    """The number of commands that the sources had executed, omitted Barriers included. None in an older backup."""
     history: list[int] | None = None
-    """For a plain log: the checkpoint after which it has every entry, and the last one. Otherwise it is None."""
+    """For a plain log: the checkpoint after which the backup has every entry, and the last checkpoint. Else None."""
     retained_from: int | None = None
-    """The checkpoint after which it has every entry, if that is before its snapshot. Otherwise it is None."""
+    """The checkpoint after which the backup has every entry, if that is before its snapshot. Else None."""
     snapshot: dict[str, Any] | None
 
     @classmethod
@@ -170,7 +171,7 @@ class Manifest:
 
     @property
     def snapshot_manifest(self) -> SnapshotManifest | None:
-        """The snapshot, at the start of a log with one lane."""
+        """The manifest of the snapshot, as if that began a log with one lane."""
         if self.snapshot is None:
             return None
         position = CheckpointPosition(self.snapshot["number"], 0, 0, 0, 0, self.snapshot["newest_ms"])
@@ -184,7 +185,7 @@ class Backup(NamedTuple):
     manifest: Manifest
     parts: Callable[[], Iterator[bytes]]
     logged: Callable[[], Iterator[tuple[Standing, LoggedBatch]]]
-    """Yields the batches. Only those of a history have their checkpoints and void places, and none has a cursor."""
+    """Yields the batches, without cursors. Only in a plain log's backup do they have checkpoints and void commands."""
     size_bytes: int = 0
     """The size of its file, if it has one."""
     retained: Callable[[], Iterable[LoggedBatch]] = tuple
@@ -282,7 +283,7 @@ def _record(kind: int, body: bytes) -> bytes:
 
 
 def belongs(batch: Batch) -> bool:
-    """True if a backup keeps the batch. Of Barriers it keeps those that end sessions, and no revocation."""
+    """True if a backup keeps the batch. It drops revocations of leases, and Barriers that end no session."""
     if not batch.is_barrier:
         return not is_revocation(batch.data, HEADER.size)
     return bool(batch.barrier_payload) and not is_checkpoint(batch) and not is_stop(batch.data, HEADER.size)
@@ -306,8 +307,8 @@ def verify(source: Source, progress: Progress = quiet) -> dict[str, Any]:
 def open_backup(source: Source, progress: Progress = quiet, *, spool: Path | None = None) -> Iterator[Backup]:
     """Verify a backup, and read it while the block lasts. Raises StorageError.
 
-    Only its end shows that a stream is whole. So it is first copied to a nameless file in the directory `spool`, by
-    default the temporary one. A container with a read-only root may have none, and then the copy is in memory.
+    A stream can be verified only at its end, so it is first copied to a nameless file in `spool`, by default the
+    temporary directory. A container with a read-only root may have no such directory. The copy is then in memory.
     """
     with ExitStack() as stack:
         file, copy = stack.enter_context(_opened(source)), None
@@ -424,7 +425,8 @@ class _Verifier:
         self._voids = 0
         """The number of void commands in the next batch."""
         self._fault = ""
-        """The first fault of a record. It is reported last, since a cut or an altered byte causes one too."""
+        """The first fault of a record. It is reported last, since a truncated or altered file causes such faults
+        too."""
 
     def feed(self, data: bytes) -> None:
         """Take the next bytes. Raises StorageError if they do not begin a backup."""
@@ -470,7 +472,7 @@ class _Verifier:
 
     @property
     def is_intact(self) -> bool:
-        """True if the bytes are all those that some release has written."""
+        """True if the checksum shows that the file is whole and unaltered, whichever release wrote it."""
         summed = self._summed.copy()
         summed.update(END)
         return self._trailer == END + summed.digest()
@@ -524,7 +526,7 @@ def open_output(path: Path, *, force: bool = False) -> Draft | Pipe:
 class Draft:
     """A backup that is being written beside `path`, or beside the target of that link. Only its owner may read it.
 
-    `close` removes an unfinished one. A killed process leaves one without its lock, and the next draft removes it.
+    `close` removes an unfinished draft. The next draft removes any that a killed process has left unlocked.
     """
 
     is_stdout = False
@@ -538,7 +540,7 @@ class Draft:
                 raise ConfigError(f"{self.name}: exists, and is no backup. Name another file")
             _remove_abandoned(path)
             fd, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=_PARTIAL, dir=path.parent)
-        with suppress(OSError):  # on a file system without locks no draft is taken for abandoned
+        with suppress(OSError):  # without locks, no draft is ever removed as abandoned
             system.lock(fd)
         self._file, self._draft = os.fdopen(fd, "r+b", buffering=0), Path(name)
         self.size_bytes = self._synced_bytes = 0
@@ -604,7 +606,7 @@ class Pipe:
         self._target = target
         self._verifier = _Verifier(self.name)
         self._early: dict[int, bytes] = {}
-        """The pieces that have overtaken an earlier one, by offset. They are fewer than the requests in flight."""
+        """The pieces that have overtaken an earlier piece, by offset. There are fewer than requests in flight."""
         self._is_closed = False
         self._file = self._open()
         """None while a named pipe has no reader."""
@@ -687,7 +689,7 @@ def stalled() -> StorageError:
 def _why_better(path: Path, new: dict[str, Any], progress: Progress) -> str:
     """Return what would be lost if the backup with the summary `new` replaced this one, or an empty text.
 
-    The order of two backups is that of their states. Their times say nothing: `recover` may read an old directory.
+    Two backups are ordered by their states. Their times say nothing, since `recover` may read an old directory.
     """
     with path.open("rb") as file:
         verifier = _verify(file, path, progress)
@@ -710,7 +712,7 @@ def _why_better(path: Path, new: dict[str, Any], progress: Progress) -> str:
         return f"is {kind}, and the new one may lack acknowledged writes"
     if new["executed"] is None:
         return "is a newer backup" if old["created_us"] > new["created_us"] else ""
-    # A restore drops the Barriers of the log, so only the commands that a backup keeps count across one.
+    # A restore drops the log's Barriers, so across a restore compare only the commands that backups keep.
     executed = (old["base"] == new["base"] and old["executed"]) or sum(old["commands"].values())
     return (
         f"is a newer backup, after {executed} commands and not {new['executed']}" if executed > new["executed"] else ""

@@ -1,13 +1,13 @@
 """Recovery: make a backup from the disks of stopped replicas.
 
-1. The protocol runs on copies (`survivor_engines.py`). If a Barrier executes, no acknowledged write is lost or
-   reordered.
-2. The backup takes the newest intact snapshot, or none if the log is whole. Then it takes every batch
-   that a survivor has executed after it. Executed sets are closed under conflicts, so appending one survivor's further
-   batches to another's gives a valid order.
+1. The survivors run their protocol in memory (`survivor_engines.py`). If a Barrier executes, no acknowledged write is
+   lost or reordered.
+2. The backup takes the newest intact snapshot, or none if the log is whole. Then it takes every batch that a survivor
+   has executed after it. Executed sets are closed under conflicts, so appending one survivor's further batches to
+   another's gives a valid order.
 3. Without the Barrier, `Protocol.salvage` adds the batches that no survivor could execute.
 4. A backup that no release of a replicated object could restore is refused.
-5. It also takes as much of the history before the snapshot as the survivors have. That of a plain log has no snapshot.
+5. The backup also takes the history before the snapshot, as far as the survivors have it. A plain log has only that.
 """
 
 import time
@@ -46,7 +46,7 @@ from epaxos.storage.memory import MemoryDisk
 
 
 class Doubt(IntEnum):
-    """The reason not to trust a snapshot, the slightest first."""
+    """The reason not to trust a snapshot, from the slightest to the gravest."""
 
     NONE = 0
     DISCARDED = 1
@@ -54,7 +54,7 @@ class Doubt(IntEnum):
     DISPUTED = 2
     """A voter had another hash, and its snapshot is not among the survivors'."""
     CONTESTED = 3
-    """Another survivor has another hash, and an equal claim. Only the operator can choose."""
+    """Another survivor has another hash, which is just as credible. Only the operator can choose."""
     OVERRULED = 4
     """The operator has discarded it, and kept a snapshot with another hash."""
     DIVERGED = 5
@@ -71,7 +71,7 @@ class Candidate(NamedTuple):
 
     @property
     def comparison(self) -> Comparison:
-        """The stored result of comparing its hash."""
+        """The stored result of comparing the snapshot's hash with the peers' hashes."""
         return self.snapshots.check_of(self.snapshot_manifest).comparison
 
     @property
@@ -95,8 +95,9 @@ class Candidate(NamedTuple):
 def ranked(survivors: Sequence[Survivor], last: Configuration) -> list[Candidate]:
     """Return all snapshots, by rising doubt and then the newest first. `last` is the last configuration.
 
-    The survivors' hashes are compared with each other, and with the verdicts that their peers gave earlier. Damage
-    lasts, so a snapshot is no better than the one before it on the same disk, unless a majority has its hash.
+    The survivors' hashes are compared with each other, and with the verdicts that their peers gave earlier. A wrong
+    state stays wrong, so a snapshot inherits the doubt of the previous snapshot on its disk, unless a majority has its
+    hash.
     """
     held = []
     for survivor in survivors:
@@ -134,12 +135,12 @@ def _agreed(compared: Sequence[Candidate], last: Configuration) -> set[int]:
 
 
 def _votes(candidate: Candidate, last: Configuration) -> bool:
-    """True if the hash is a voter's, and not withdrawn."""
+    """True if the snapshot's hash counts towards a majority: it is a voter's, and no reset has withdrawn it."""
     return candidate.snapshots.condition is Condition.HEALTHY and any(map(candidate.owner.is_member, last.voters))
 
 
 def _without_majority(own: Candidate, compared: Sequence[Candidate]) -> Doubt:
-    """Return the doubt about a snapshot at a checkpoint where no hash is agreed. A reset concedes a dispute."""
+    """Return the doubt about a snapshot at a checkpoint without an agreed hash. A reset concedes the dispute."""
     rivals = [each for each in compared if each.snapshot_manifest.digest != own.snapshot_manifest.digest]
     claims = [each for each in rivals if each.comparison is not Comparison.DIVERGED]
     if own.is_discarded and not all(each.is_discarded for each in claims):
@@ -191,10 +192,10 @@ class Recovery:
     def __init__(
         self, survivors: Sequence[Survivor], progress: Progress = quiet, *, hands_on_history: bool = False
     ) -> None:
-        """Raises StorageError if they hold no usable state, or several between which only the operator can choose.
+        """Raises StorageError if the survivors hold no usable state, or several that only the operator can rank.
 
-        With `hands_on_history`, the backup of a machine has the entries before its snapshot. That of a machine
-        which retains everything always has them.
+        With `hands_on_history`, the backup of a machine also has the entries before its snapshot. The backup of a
+        machine that retains everything always has them.
         """
         self._histories: Histories | None = None
         self._survivors = survivors
@@ -221,7 +222,7 @@ class Recovery:
         self._can_salvage = True
         progress("merging the logs")
         self._merge()
-        if self._chosen is None and self._candidates and self._mixed_methods():  # a doubtful snapshot is of more use
+        if self._chosen is None and self._candidates and self._mixed_methods():  # even a doubtful snapshot is better
             self._chosen = self._choose(has_whole_log=False)
             self._merge()
         if not self._had_quorum:
@@ -282,12 +283,12 @@ class Recovery:
                 return False
 
     def _logs(self, first: int) -> list[Copy]:
-        """Return the copies that have executed a checkpoint, in the order in which their logs after it begin."""
+        """Return the engines that have executed checkpoint `first`, ordered by where their logs after it begin."""
         copies = (each for each in self._rerun.copies if each.engine.snapshots.checkpoint >= first)
         return sorted(copies, key=lambda each: _log_start(each, first))
 
     def _has_gap(self, first: int) -> bool:
-        """True if no survivor has some part of the log after that checkpoint."""
+        """True if some part of the log after checkpoint `first` is missing at all survivors."""
         reached = first
         for copy in self._logs(first):
             if _log_start(copy, first)[0] > reached:
@@ -442,7 +443,7 @@ class Recovery:
         yield from ((standing, LoggedBatch(self._checkpoint, 0, batch)) for standing, batch in self._salvaged.values())
 
     def _history(self) -> Iterator[tuple[Standing, LoggedBatch]]:
-        """Yield the batches of a plain log. The snapshot's table of sessions decides which later ones are void."""
+        """Yield the batches of a plain log. The snapshot's table of sessions says which later commands are void."""
         assert self._histories is not None
         yield from ((Standing.APPLIED, logged) for logged in self._histories.batches())
         applier = Applier(machine=EmptyMachine(), log=MemoryDisk(), recall=lambda scc, id_: None)
@@ -454,12 +455,12 @@ class Recovery:
 
 
 def _is_marked(survivor: Survivor, key: bytes) -> bool:
-    """A damaged mark counts too, since the record exists only while the mark is set."""
+    """True if a survivor has the record `key`. A damaged record counts, since it exists only while the mark is set."""
     return is_corrupt(survivor.log, key) or survivor.log.get(key) is not None
 
 
 def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
-    """Return the first checkpoint from this one on after which a copy has its whole log, and that checkpoint's SCC."""
+    """Return the first checkpoint from `checkpoint` on after which a survivor's log is whole, and its SCC."""
     places = [(0, 0), *((position.number, position.sccs) for position in copy.engine.snapshots.positions)]
     gone = copy.engine.applied.compacted.sccs
     first = next((number, scc) for number, scc in places if scc >= gone)

@@ -49,7 +49,7 @@ def blaming(name: object) -> Iterator[None]:
     try:
         yield
     except StorageError as error:
-        why = str(error).replace(LOST, "run `epaxos recover` on the other directories")  # LOST says to name them all
+        why = str(error).replace(LOST, "run `epaxos recover` on the other directories")  # `LOST` would name all of them
         raise StorageError(f"the directory of {name} cannot be read, so leave it out: {why}") from error
 
 

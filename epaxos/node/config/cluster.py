@@ -41,7 +41,7 @@ _KEY: Final = re.compile(r"\s*[\w-]*(\s*\.\s*[\w-]*)*\s*")
 _HARMLESS: Final = re.compile(
     r"(?!.*(pass|secret))(cluster|leader|limit|protocol|raft|replica|tls|trusted)[\w.]*=[\w.:\[\]-]*"
 )
-"""An override that an error may repeat. Any other may be a secret under a mistyped key."""
+"""Matches an override that an error may quote. Any other override may be a secret under a mistyped key."""
 LOG_LEVELS: Final = ("info", "warning", "error")
 
 
@@ -66,7 +66,7 @@ class ReplicaConfig:
 
     @property
     def is_endpoint(self) -> bool:
-        """True if it goes by its address, since its name is not known. Any replica may answer there."""
+        """True if only the replica's address is known, which then serves as its name. Any replica may answer there."""
         return self.name == str(self.client)
 
     @property
@@ -105,14 +105,15 @@ class LeaderConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """The validated configuration of a cluster. Once it runs, its stored members and protocol count."""
+    """The validated configuration of a cluster. In a running cluster, the stored members and protocol override it."""
 
     cluster: str
     replicas: tuple[ReplicaConfig, ...]
     """In the order of the file, but with the read replicas last. So an initial member's position is its lane."""
     protocol: str = DEFAULT_PROTOCOL
     secret: bytes = field(default=b"", repr=False)
-    """The 16 bytes that key the hash of keys, the same at every replica. If empty, the cluster's name gives them."""
+    """The 16 bytes that key the hash of keys, equal at all replicas. If empty, they are derived from the cluster's
+    name."""
     password: bytes | None = field(default=None, repr=False)
     """The password of the user `default`, an admin, or None."""
     password_source: Secret | None = field(default=None, repr=False, compare=False)
@@ -190,7 +191,7 @@ class Config:
 
     @classmethod
     def parse(cls, text: str, *, source: str = "cluster.toml", overrides: Iterable[str] = ()) -> Config:
-        """Read the text of a file, as `load`. Messages call it `source`, and paths in it start beside that."""
+        """Parse the text of a file, as `load` does. `source` is its name in errors, and the base of its paths."""
         return parsed(text, source, overrides, lambda secret: secret.value)
 
     @property

@@ -28,7 +28,7 @@ _NO_FILE: Final = 'cluster = "_"\n[[replica]]\nname = "_"\npeer = "_:0"\nclient 
 
 
 def client_config(config: Config | str | Path) -> Config:
-    """Return a configuration as it is, or that of a file or of endpoints. A file that exists comes first."""
+    """Return a `Config` as it is, or load it from a file or from endpoints. An existing file takes precedence."""
     if isinstance(config, list | tuple):
         raise TypeError("several endpoints are one string, between commas: ','.join(endpoints)")
     if isinstance(config, str) and _ADDRESS.fullmatch(config) and not os.path.exists(config):

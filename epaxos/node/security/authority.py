@@ -133,7 +133,7 @@ class Authority:
         ]
 
     def faults(self) -> list[str]:
-        """Return a sentence for each certificate that is foreign, or has expired itself or by its chain."""
+        """Return a sentence for each certificate without a trusted CA, or that has expired, or whose CA has."""
         issued, trusted, faults = self._issued(), self._trusted(), []
         for pair, each in self._found().items():
             expired = [ca for ca in _path(each, [*_certificates(pair[0]), *trusted]) if _has_expired(ca)]
