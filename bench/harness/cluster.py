@@ -25,7 +25,7 @@ from epaxos.bench.load.resp import ConnectionLost, ErrorReply, RespConnection
 from epaxos.errors import EpaxosError
 from epaxos.node.config import Config
 from epaxos.node.config.writing import replica_tables, rewritten
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.lease_change import LeaseChange
 from epaxos.node.security import handshake
 from epaxos.node.security.certificates import client_context
@@ -168,21 +168,21 @@ class LocalCluster:
 
     async def read_locally(self, prefix: bytes, holders: tuple[str, ...] = (), *, within_s: float) -> None:
         """Let these replicas hold a prefix, by default all. Raises ClusterError."""
-        await self.change(Plan(leases=LeaseChange(add=(prefix,), holders=holders)), within_s=within_s)
+        await self.change(ChangeRequest(leases=LeaseChange(add=(prefix,), holders=holders)), within_s=within_s)
 
-    async def change(self, plan: Plan, *, within_s: float) -> None:
+    async def change(self, change: ChangeRequest, *, within_s: float) -> None:
         """Change the configuration of the cluster. Raises ClusterError.
 
         The command line cannot do that from outside a lab, so this method sends its admin command.
         """
         await self.wait_ready(within_s=within_s)
         name, args = self.spec.names[0], ("EPAXOS", "CHANGE", secrets.token_hex(8))
-        job = json.loads(await self.ask(name, *args, "START", str(within_s), *plan.args()))
+        job = json.loads(await self.ask(name, *args, "START", str(within_s), *change.args()))
         while job["state"] in ("waiting", "proposed"):
             await trio.sleep(POLL_S)
             job = json.loads(await self.ask(name, *args))
         if job["error"]:
-            raise ClusterError(f"the change `{plan}` failed: {job['text']}")
+            raise ClusterError(f"the change `{change}` failed: {job['text']}")
 
     @contextmanager
     def frozen(self, name: str) -> Iterator[None]:

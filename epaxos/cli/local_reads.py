@@ -6,7 +6,7 @@ from typing import Any, Final
 from epaxos.cli import members
 from epaxos.cli.status import gather
 from epaxos.node.config import Config
-from epaxos.node.membership.change import TIMEOUT_S, Plan
+from epaxos.node.membership.change import TIMEOUT_S, ChangeRequest
 from epaxos.node.membership.lease_change import LeaseChange, shown
 from epaxos.node.observe.health import Status, lease_state, lease_troubles, local_share, newest
 from epaxos.runtime.terminal.columns import ABSENT, Column, percent, render
@@ -25,17 +25,17 @@ async def show(config: Config, console: Console) -> None:
 
 async def change(config: Config, wanted: LeaseChange, dry_run: bool, console: Console) -> None:
     """Carry out a change, and print the new table. Raises as `members.change`."""
-    plan = Plan(leases=wanted)
+    request = ChangeRequest(leases=wanted)
     if patterns := [shown(prefix) for prefix in wanted.add if prefix.endswith(b"*")]:
         console.warn(f"a prefix is no pattern: {patterns[0]!r} covers only keys that have the `*` too")
     if warning := wanted.warning(config.limits.request_timeout_ms):
         console.warn(warning)
     if dry_run:
-        await members.try_out(config, plan, TIMEOUT_S, console)
-        text = f"The change would be made ({plan}). Nothing was changed."
-        console.result({"dry_run": True, "change": str(plan)}, text)
+        await members.try_out(config, request, TIMEOUT_S, console)
+        text = f"The change would be made ({request}). Nothing was changed."
+        console.result({"dry_run": True, "change": str(request)}, text)
         return
-    _, after = await members.carry_out(config, plan, TIMEOUT_S, console)
+    _, after = await members.carry_out(config, request, TIMEOUT_S, console)
     await _print(config, after, console)
     if wanted.add:
         console.warn(CLOCKS)

@@ -51,15 +51,15 @@ from epaxos.node.health.readiness import Readiness
 from epaxos.node.health.scrubber import Post, Scrubber, WatchedLog
 from epaxos.node.membership.role import Joining, Membership
 from epaxos.node.membership.settings import SharedSettings
-from epaxos.node.membership.steps import Changes
+from epaxos.node.membership.steps import ChangeRunner
 from epaxos.node.observe.findings import Findings
 from epaxos.node.observe.logger import Log
 from epaxos.node.observe.metrics import Metrics
-from epaxos.node.observe.progress import AloudView
+from epaxos.node.observe.progress import ProgressView
 from epaxos.node.observe.recent import Recent
 from epaxos.node.peers.capabilities import PeerCapabilities
 from epaxos.node.peers.hello import JOINED, MAX_NAME_CHARS, Hello, fingerprint
-from epaxos.node.peers.host_check import PeerHosts
+from epaxos.node.peers.host_check import HostCheck
 from epaxos.node.peers.links import LinkLimits, Links
 from epaxos.node.peers.rollback_check import RollbackCheck
 from epaxos.node.peers.roster import NOBODY, Roster
@@ -78,7 +78,7 @@ from epaxos.storage.interface import FreeSpace, Mounted, Pollable
 from epaxos.storage.records import END_OF_KEYS
 
 
-class Parts(abc.ABC):
+class Assembly(abc.ABC):
     """Builds the parts of a `Driver`, and reports their state to `Replica`."""
 
     __slots__ = (
@@ -127,7 +127,7 @@ class Parts(abc.ABC):
         "next_stop",
         "hosted",
         "holds_writes",
-        "hosts",
+        "host_check",
         "scratch",
         "readers",
         "readiness",
@@ -204,7 +204,7 @@ class Parts(abc.ABC):
             ignore_snapshot=ignore_snapshot,
         )
         roster.enter(self.engine.configuration)
-        self.hosts = PeerHosts(roster, log, runs_program=self.hosted is not None)
+        self.host_check = HostCheck(roster, log, runs_program=self.hosted is not None)
         self._open_to_clients(mounted.owner.machine)
         self._open_to_peers(_rollback_check(hello, roster, mounted, machine), joining, rng)
         self.readiness = Readiness(config, self.engine, self.membership, self.store, log, self.put)
@@ -288,7 +288,7 @@ class Parts(abc.ABC):
         self.links.report = self.membership.report
         self.links.reported = self._on_report
         self.links.pinged = lambda peer: self._inbox.put(self.membership.health_of(peer))
-        self.changes = Changes(self.membership, self._inbox.put)
+        self.changes = ChangeRunner(self.membership, self._inbox.put)
         if isinstance(self.machine, DescribedMachine):
             self.machine.differing = self.capabilities.differing
         if isinstance(self.machine, ReleasedMachine):
@@ -298,7 +298,7 @@ class Parts(abc.ABC):
     def _on_report(self) -> None:
         self.membership.look()
         self.capabilities.look()
-        self.hosts.look()
+        self.host_check.look()
         self.next_report.unpark_all()
         self.next_change.unpark_all()
         for peer in self.membership.roster.peers.values():
@@ -473,7 +473,7 @@ def _engine(
         identify=roster.identify,
         founding=None if owner.joined else Configuration.founding(owner.protocol, owner.members),
         incarnation=mounted.disk_history.incarnation,
-        build=lambda configuration, lane, records: build(configuration, lane, AloudView(records, log)),
+        build=lambda configuration, lane, records: build(configuration, lane, ProgressView(records, log)),
         machine=hosted or cast(BatchMachine, machine),
         database=MachineDatabase(machine, hosted.guard, mounted.disk_history, lambda: mounted.store.reached)
         if hosted is not None and isinstance(machine, DurableMachine)

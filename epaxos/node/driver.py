@@ -22,7 +22,7 @@ from epaxos.engine.turn import Input, Turn
 from epaxos.errors import Rejected, StateFetched, StorageError
 from epaxos.net.endpoint import READ_BYTES
 from epaxos.net.loop import Loop
-from epaxos.node.assembly import Parts
+from epaxos.node.assembly import Assembly
 from epaxos.node.observe.progress import Progress
 from epaxos.protocols.interface import NEVER, Note, Now
 from epaxos.storage.interface import BatchSeq, WriteBatch
@@ -37,7 +37,7 @@ smaller share, a replica would take longer to catch up.
 """
 
 
-class Driver(Parts):
+class Driver(Assembly):
     """Drives the engine of one replica with its sockets, disk and clock."""
 
     __slots__ = ()
@@ -151,7 +151,7 @@ class Driver(Parts):
             self.links.enter(turn.entered)
             self.membership.entered(turn.entered)
             self.capabilities.look()
-            self.hosts.look()
+            self.host_check.look()
             self._wake_watchers()  # the voters have changed, so tasks that count their reports must look again
         for peers, message in turn.sends:
             self.links.send(peers, message)
@@ -229,7 +229,7 @@ class Driver(Parts):
                 self.log.note(note)
 
     def _explained(self, note: Note) -> Note:
-        return replace(note, detail=self.hosts.explained(note.detail)) if note.event == "states_differ" else note
+        return replace(note, detail=self.host_check.explained(note.detail)) if note.event == "states_differ" else note
 
     async def watch_disk(self) -> None:
         """Tell the engine which write batches have become durable. Raises StorageError when the store has failed."""

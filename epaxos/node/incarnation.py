@@ -212,7 +212,7 @@ def _explaining(driver: Driver) -> Iterator[None]:
         raise
     except MachineError as error:
         if error is driver.engine.snapshots.divergence:
-            error.args = (driver.hosts.explained(str(error)),)
+            error.args = (driver.host_check.explained(str(error)),)
         raise
 
 

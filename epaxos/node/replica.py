@@ -32,9 +32,9 @@ from epaxos.node.consumer import (
 )
 from epaxos.node.driver import Driver
 from epaxos.node.health.status import members_of, status_of
-from epaxos.node.membership.change import TIMEOUT_S, Plan
+from epaxos.node.membership.change import TIMEOUT_S, ChangeRequest
 from epaxos.node.membership.lease_change import LeaseChange, Prefixes, encoded
-from epaxos.node.membership.steps import Changes, Job
+from epaxos.node.membership.steps import ChangeRunner, Job
 from epaxos.packing import pack_barrier
 
 
@@ -347,7 +347,7 @@ class Replica[Machine = Any]:
         return members_of(self._driver)
 
     @property
-    def changes(self) -> Changes:
+    def changes(self) -> ChangeRunner:
         """The internal object that carries out changes of members, protocol and read leases."""
         return self._driver.changes
 
@@ -367,14 +367,14 @@ class Replica[Machine = Any]:
 
         A `dry_run` changes nothing. It returns if the change would be proposed now, and raises the cause otherwise.
         """
-        await self.changes.carry_out(Job(Plan(add=(name, *more)), timeout_s, progress, dry_run=dry_run))
+        await self.changes.carry_out(Job(ChangeRequest(add=(name, *more)), timeout_s, progress, dry_run=dry_run))
 
     async def remove_members(self, name: str, *more: str, dry_run: bool = False) -> None:
         """Remove voters, which then reject commands. Stop them only after this returns.
 
         Raises the same errors as `add_members`.
         """
-        await self.changes.carry_out(Job(Plan(remove=(name, *more)), TIMEOUT_S, dry_run=dry_run))
+        await self.changes.carry_out(Job(ChangeRequest(remove=(name, *more)), TIMEOUT_S, dry_run=dry_run))
 
     async def replace_member(
         self,
@@ -389,13 +389,13 @@ class Replica[Machine = Any]:
 
         The other arguments and the errors are as for `add_members`.
         """
-        plan = Plan(add=(successor or name,), remove=(name,))
-        await self.changes.carry_out(Job(plan, timeout_s, progress, dry_run=dry_run))
+        change = ChangeRequest(add=(successor or name,), remove=(name,))
+        await self.changes.carry_out(Job(change, timeout_s, progress, dry_run=dry_run))
 
     async def switch_protocol(self, protocol: str, commit_quorum: int | None = None, *, dry_run: bool = False) -> None:
         """Switch the cluster to another protocol, or to another size of commit quorum. Raises as `add_members` does."""
-        plan = Plan(protocol=str(protocol), quorum=commit_quorum)
-        await self.changes.carry_out(Job(plan, TIMEOUT_S, dry_run=dry_run))
+        change = ChangeRequest(protocol=str(protocol), quorum=commit_quorum)
+        await self.changes.carry_out(Job(change, TIMEOUT_S, dry_run=dry_run))
 
     async def local_reads(
         self,
@@ -428,7 +428,7 @@ class Replica[Machine = Any]:
 
         Afterwards either `members` shows the change, or the change will never happen.
         """
-        await self.changes.carry_out(Job(Plan(), TIMEOUT_S))
+        await self.changes.carry_out(Job(ChangeRequest(), TIMEOUT_S))
 
     async def backup(self, path: str | Path, *, from_memory: bool = False) -> dict[str, Any]:
         """Write a backup with every command that any replica acknowledged before the call, as `epaxos backup` does.

@@ -220,7 +220,7 @@ MUTANTS = {
         "members/preflight settle_at_a_voter",
         "node.membership.steps",
         "if await self._propose(job, following):",
-        "if await self._propose(job, following) or job.plan == Plan():",
+        "if await self._propose(job, following) or job.change == ChangeRequest():",
     ),
     "a-dry-run-proposes": (
         "members/preflight dry_run_gives",
@@ -345,7 +345,7 @@ MUTANTS = {
     "a-quorum-without-a-barrier": (
         "disks/recover_command only_voted",
         "node.backup.survivor_engines",
-        "while not any(each.has_passed_barrier for each in self.copies):",
+        "while not any(each.has_passed_barrier for each in self.replicas):",
         "while len(self.voters) < 2:",
     ),
     "commits-need-a-majority": (
@@ -489,7 +489,7 @@ MUTANTS = {
     "an-empty-snapshot-proves-no-state": (
         "machines/missing_machine snapshot_alone",
         "node.deploys.missing_machine",
-        " or _has_executed_after(store, manifest.positions[-1].sccs)",
+        "has_only_barriers and ",
         "",
     ),
     "a-wiped-voter-promotes-itself": ("members/latecomers was_met", "node.membership.role", " if not each.disk)", ")"),
@@ -606,7 +606,7 @@ MUTANTS = {
     "a-replay-may-give-other-results": (
         "machines/other_results until_that_change",
         "engine.apply.results",
-        "if not self.is_doubtful:",
+        "if not (self.is_doubtful or self.is_intended):",
         "if False:",
     ),
     "a-restart-ends-a-doubt": (

@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from epaxos.cli.options import client_options, config_with, dry_run_option, json_option, refuse_group_options
-from epaxos.node.membership.change import TIMEOUT_S, Plan
+from epaxos.node.membership.change import TIMEOUT_S, ChangeRequest
 from epaxos.protocols.registry import PROTOCOLS, spec_of
 from epaxos.runtime.terminal.amount import POSITIVE
 from epaxos.runtime.terminal.console import Commands, Console
@@ -28,7 +28,7 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _change(
-    plan: Plan,
+    change: ChangeRequest,
     config_path: str,
     overrides: Sequence[str],
     as_json: bool,
@@ -40,7 +40,7 @@ def _change(
     from epaxos.cli import members as module
 
     run = module.check if dry_run else module.change
-    trio.run(run, config_with(None, config_path, overrides, by_name=True), plan, timeout_s, Console(as_json))
+    trio.run(run, config_with(None, config_path, overrides, by_name=True), change, timeout_s, Console(as_json))
 
 
 @click.group(cls=Commands, invoke_without_command=True)
@@ -60,7 +60,7 @@ def members(context: click.Context, /, as_toml: bool, settle: bool, **options: A
     elif settle and as_toml:
         raise click.UsageError("choose one of --settle and --toml")
     elif settle:
-        _change(Plan(), **options)
+        _change(ChangeRequest(), **options)
     else:
         import trio
 
@@ -85,7 +85,7 @@ def add(names: tuple[str, ...], **options: Any) -> None:
 
     Example: epaxos members add OR JP
     """
-    _change(Plan(add=names), **options)
+    _change(ChangeRequest(add=names), **options)
 
 
 @members.command()
@@ -99,7 +99,7 @@ def remove(names: tuple[str, ...], **options: Any) -> None:
 
     Example: epaxos members remove OR JP
     """
-    _change(Plan(remove=names), **options)
+    _change(ChangeRequest(remove=names), **options)
 
 
 @members.command()
@@ -115,7 +115,7 @@ def replace(name: str, successor: str | None, **options: Any) -> None:
 
     Example: epaxos members replace VA
     """
-    _change(Plan(add=(successor or name,), remove=(name,)), **options)
+    _change(ChangeRequest(add=(successor or name,), remove=(name,)), **options)
 
 
 @click.command()
@@ -135,7 +135,7 @@ def protocol(name: str, commit_quorum: int | None, **options: Any) -> None:
 
     Example: epaxos protocol raft
     """
-    _change(Plan(protocol=name, quorum=commit_quorum), **options)
+    _change(ChangeRequest(protocol=name, quorum=commit_quorum), **options)
 
 
 COMMANDS = (members, protocol)

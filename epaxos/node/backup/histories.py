@@ -14,7 +14,7 @@ from epaxos.engine.log.log_history import History
 from epaxos.errors import StorageError
 from epaxos.ids import PeerId
 from epaxos.node.backup.file import Progress
-from epaxos.node.backup.survivor_engines import Copy
+from epaxos.node.backup.survivor_engines import SurvivorEngine
 from epaxos.node.backup.survivors import Survivor, blaming
 
 
@@ -28,7 +28,7 @@ class Histories:
         held: list[tuple[str, History, list[int]]] = []
         for me, survivor in enumerate(survivors):
             # Start a new engine: the recovery's engine may have fetched a snapshot, which has replaced its log.
-            history = Copy(PeerId(me), survivors, progress).engine.applied.history
+            history = SurvivorEngine(PeerId(me), survivors, progress).engine.applied.history
             held.append((survivor.name, history, [checkpoint for checkpoint, _ in history.sizes()]))
         self.first = last
         """The checkpoint after which no entry is missing."""

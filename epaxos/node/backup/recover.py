@@ -34,7 +34,7 @@ from epaxos.node.backup.export import executed_batches
 from epaxos.node.backup.file import Backup, Draft, Manifest, Pipe, Progress, Standing, belongs, open_output, quiet
 from epaxos.node.backup.histories import Histories
 from epaxos.node.backup.playback import mixed_methods
-from epaxos.node.backup.survivor_engines import Copy, Rerun
+from epaxos.node.backup.survivor_engines import SurvivorCluster, SurvivorEngine
 from epaxos.node.backup.survivors import Survivor, blaming, open_survivors
 from epaxos.packing import count_commands
 from epaxos.protocols.interface import Evidence
@@ -201,16 +201,16 @@ class Recovery:
         self._survivors = survivors
         self._is_plain_log = any(_is_marked(each, IS_PLAIN_LOG) for each in survivors)
         self._is_archive = self._is_plain_log or any(_is_marked(each, RETAINS_ALL) for each in survivors)
-        self._rerun = Rerun(survivors, progress)
-        if not self._rerun.configuration.voters:
+        self._cluster = SurvivorCluster(survivors, progress)
+        if not self._cluster.configuration.voters:
             raise StorageError("these replicas never got any data from their cluster: restore a backup instead")
-        self._had_quorum = self._rerun.run()
-        self._last = self._rerun.configuration
+        self._had_quorum = self._cluster.run()
+        self._last = self._cluster.configuration
         self._candidates = ranked(survivors, self._last)
         self._damaged: set[str] = set()
         """The survivors with a snapshot that was passed over, because a part of it is damaged."""
         self._chosen = self._choose(has_whole_log=not self._has_gap(0))
-        self._executed: dict[BatchNumber, tuple[Copy, int, InstanceId]] = {}
+        self._executed: dict[BatchNumber, tuple[SurvivorEngine, int, InstanceId]] = {}
         self._checksums: dict[BatchNumber, int | None] = {}
         """The `LoggedBatch.checksum` of each batch that a trusted survivor has run, or None if two of them differ."""
         self._commands: dict[BatchNumber, int] = {}
@@ -282,18 +282,18 @@ class Recovery:
                 self._damaged.add(candidate.owner.name)
                 return False
 
-    def _logs(self, first: int) -> list[Copy]:
+    def _logs(self, first: int) -> list[SurvivorEngine]:
         """Return the engines that have executed checkpoint `first`, ordered by where their logs after it begin."""
-        copies = (each for each in self._rerun.copies if each.engine.snapshots.checkpoint >= first)
-        return sorted(copies, key=lambda each: _log_start(each, first))
+        replicas = (each for each in self._cluster.replicas if each.engine.snapshots.checkpoint >= first)
+        return sorted(replicas, key=lambda each: _log_start(each, first))
 
     def _has_gap(self, first: int) -> bool:
         """True if some part of the log after checkpoint `first` is missing at all survivors."""
         reached = first
-        for copy in self._logs(first):
-            if _log_start(copy, first)[0] > reached:
+        for replica in self._logs(first):
+            if _log_start(replica, first)[0] > reached:
                 return True
-            reached = max(reached, copy.engine.snapshots.checkpoint)
+            reached = max(reached, replica.engine.snapshots.checkpoint)
         return False
 
     def _named(self, *doubts: Doubt) -> list[str]:
@@ -307,10 +307,10 @@ class Recovery:
         self._executed, self._commands, self._applied = {}, {}, set()
         self._checksums = {}
         first = self._snapshot_manifest.number if self._snapshot_manifest else 0
-        for copy in self._logs(first):
-            (_, after), applied = _log_start(copy, first), copy.engine.applied
-            is_trusted = self._trusts_results(copy.survivor, first)
-            with blaming(copy.survivor.name):
+        for replica in self._logs(first):
+            (_, after), applied = _log_start(replica, first), replica.engine.applied
+            is_trusted = self._trusts_results(replica.survivor, first)
+            with blaming(replica.survivor.name):
                 for scc, id_, logged in executed_batches(applied, after, applied.last_scc):
                     if logged is None:
                         continue
@@ -319,8 +319,8 @@ class Recovery:
                         self._checksums[batch.name] = None
                     self._commands[batch.name] = count_commands(batch.data, HEADER.size)
                     if belongs(batch) or self._is_plain_log:
-                        self._executed.setdefault(batch.name, (copy, scc, id_))
-                        if scc <= copy.applied:
+                        self._executed.setdefault(batch.name, (replica, scc, id_))
+                        if scc <= replica.applied:
                             self._applied.add(batch.name)
 
     def _trusts_results(self, survivor: Survivor, first: int) -> bool:
@@ -330,7 +330,7 @@ class Recovery:
         return not any(each.doubt or each.precedes_other_results for each in self._candidates if each.owner is survivor)
 
     def _salvage(self) -> None:
-        present = [each for each in self._rerun.copies if each.engine.n and each.engine.epoch == self._last.epoch]
+        present = [each for each in self._cluster.replicas if each.engine.n and each.engine.epoch == self._last.epoch]
         voters = [each for each in present if each.engine.lane is not None]
         if not voters:
             return
@@ -364,7 +364,7 @@ class Recovery:
         """True if every commit reached a survivor and is in the backup, and no later epoch can exist."""
         last = self._last
         smallest = min(spec_of(last.protocol).quorums(last.n, last.options).commit, quorums(last.n).majority)
-        meets_every_quorum = len(self._rerun.voters) + smallest > last.n
+        meets_every_quorum = len(self._cluster.voters) + smallest > last.n
         return self._had_quorum or (meets_every_quorum and self._can_salvage and not self._has_open_stop)
 
     @property
@@ -398,7 +398,7 @@ class Recovery:
         return {
             "quorum": self._had_quorum,
             "can_salvage": self._can_salvage,
-            "surviving_voters": [each.name for each in self._rerun.voters],
+            "surviving_voters": [each.name for each in self._cluster.voters],
             "outdated": [each.name for each in self._survivors if not each.is_current],
             "diverged": self._named(Doubt.DIVERGED),
             "disputed": self._named(Doubt.DISPUTED, Doubt.CONTESTED),
@@ -429,13 +429,13 @@ class Recovery:
 
     @property
     def _checkpoint(self) -> int:
-        return max(each.engine.snapshots.checkpoint for each in self._rerun.copies)
+        return max(each.engine.snapshots.checkpoint for each in self._cluster.replicas)
 
     def _batches(self) -> Iterator[tuple[Standing, LoggedBatch]]:
-        for name, (copy, scc, id_) in self._executed.items():
+        for name, (replica, scc, id_) in self._executed.items():
             batch, checkpoint = (
-                copy.engine.applied.payload(scc, id_),
-                copy.engine.applied.history.checkpoint_before(scc),
+                replica.engine.applied.payload(scc, id_),
+                replica.engine.applied.history.checkpoint_before(scc),
             )
             assert isinstance(batch, Batch)
             standing = Standing.APPLIED if name in self._applied else Standing.DECIDED
@@ -459,21 +459,21 @@ def _is_marked(survivor: Survivor, key: bytes) -> bool:
     return is_corrupt(survivor.log, key) or survivor.log.get(key) is not None
 
 
-def _log_start(copy: Copy, checkpoint: int) -> tuple[int, int]:
+def _log_start(replica: SurvivorEngine, checkpoint: int) -> tuple[int, int]:
     """Return the first checkpoint from `checkpoint` on after which a survivor's log is whole, and its SCC."""
-    places = [(0, 0), *((position.number, position.sccs) for position in copy.engine.snapshots.positions)]
-    gone = copy.engine.applied.compacted.sccs
+    places = [(0, 0), *((position.number, position.sccs) for position in replica.engine.snapshots.positions)]
+    gone = replica.engine.applied.compacted.sccs
     first = next((number, scc) for number, scc in places if scc >= gone)
     if checkpoint <= first[0]:
         return first
-    with blaming(copy.survivor.name):
-        position = copy.engine.applied.history.position_from(checkpoint)
-    assert position is not None, "the copy has executed that checkpoint"
+    with blaming(replica.survivor.name):
+        position = replica.engine.applied.history.position_from(checkpoint)
+    assert position is not None, "the survivor has executed that checkpoint"
     return position.number, position.sccs
 
 
-def _executed(copies: Sequence[Copy]) -> Frontier:
-    union = Position(copies[0].engine.n)
-    for each in copies:
+def _executed(replicas: Sequence[SurvivorEngine]) -> Frontier:
+    union = Position(replicas[0].engine.n)
+    for each in replicas:
         union.resume(each.engine.executor.executed())
     return union.executed()

@@ -75,7 +75,7 @@ class _Disk:
         return self.changes.over(below, first, last)
 
 
-class Copy:
+class SurvivorEngine:
     """The engine of one survivor, and the `Waiter` of its Barrier."""
 
     engine: Engine
@@ -124,20 +124,20 @@ class Copy:
         """Do nothing: the next Barrier follows at `barrier_us`."""
 
 
-class Rerun:
+class SurvivorCluster:
     """Runs the survivors as a cluster. A survivor that is not current stays stopped."""
 
     def __init__(self, survivors: Sequence[Survivor], progress: Progress) -> None:
-        self.copies = [Copy(PeerId(me), survivors, progress) for me in range(len(survivors))]
-        self._running = {each.me: each for each in self.copies if each.survivor.is_current}
+        self.replicas = [SurvivorEngine(PeerId(me), survivors, progress) for me in range(len(survivors))]
+        self._running = {each.me: each for each in self.replicas if each.survivor.is_current}
         self._progress = progress
         self._now_us = self._active_us = 0
-        self._wall_us = 1_000 * max(each.engine.applied.newest_ms for each in self.copies)
+        self._wall_us = 1_000 * max(each.engine.applied.newest_ms for each in self.replicas)
 
     @property
     def configuration(self) -> Configuration:
         """The configuration of the last epoch that a survivor knows."""
-        known = (each.engine.configuration or UNKNOWN.configuration for each in self.copies)
+        known = (each.engine.configuration or UNKNOWN.configuration for each in self.replicas)
         return max(known, key=lambda each: (each.epoch, each.n))
 
     @property
@@ -148,44 +148,44 @@ class Rerun:
 
     def run(self) -> bool:
         """Return True once a Barrier has executed, or False once nothing more executes."""
-        for copy in self._running.values():
-            self._link(copy)
-        while not any(each.has_passed_barrier for each in self.copies):
+        for replica in self._running.values():
+            self._link(replica)
+        while not any(each.has_passed_barrier for each in self.replicas):
             last = self.configuration
             has_quorum = len(self.voters) >= spec_of(last.protocol).quorums(last.n, last.options).election
             if self._now_us >= self._active_us + (STUCK_US if has_quorum else QUIET_US):
                 return False
-            for copy in self._running.values():
-                if has_quorum and copy.barrier_us <= self._now_us:
-                    copy.barrier_us = self._now_us + QUIET_US
-                    copy.inputs.append(Submit(copy, 0, pack_barrier(), 1, copy.barrier_us))
-                if copy.inputs or copy.wake_us <= self._now_us:
-                    self._turn(copy)
+            for replica in self._running.values():
+                if has_quorum and replica.barrier_us <= self._now_us:
+                    replica.barrier_us = self._now_us + QUIET_US
+                    replica.inputs.append(Submit(replica, 0, pack_barrier(), 1, replica.barrier_us))
+                if replica.inputs or replica.wake_us <= self._now_us:
+                    self._turn(replica)
             due_us = min((0 if each.inputs else each.wake_us for each in self._running.values()), default=NEVER)
             self._now_us += min(max(due_us - self._now_us, STEP_US), QUIET_US)
         return True
 
-    def _link(self, copy: Copy) -> None:
+    def _link(self, replica: SurvivorEngine) -> None:
         for other in self._running.values():
-            for at, peer in ((copy, other), (other, copy)) if other is not copy else ():
+            for at, peer in ((replica, other), (other, replica)) if other is not replica else ():
                 link = PeerUp(peer=peer.me), Rtt(peer=peer.me, rtt_us=RTT_US)
                 at.inputs += (PeerEpoch(peer.me, peer.engine.epoch), *link)
 
-    def _turn(self, copy: Copy) -> None:
-        inputs, copy.inputs = copy.inputs, []
-        with blaming(copy.survivor.name):
-            turn = copy.engine.turn(Now(self._now_us, self._wall_us + self._now_us), inputs)
-        copy.wake_us = NEVER if turn.wake_us is None else turn.wake_us
+    def _turn(self, replica: SurvivorEngine) -> None:
+        inputs, replica.inputs = replica.inputs, []
+        with blaming(replica.survivor.name):
+            turn = replica.engine.turn(Now(self._now_us, self._wall_us + self._now_us), inputs)
+        replica.wake_us = NEVER if turn.wake_us is None else turn.wake_us
         if turn.write is not None:
-            copy.disk.changes.records |= dict(turn.write.puts) | dict.fromkeys(turn.write.drops)
-            copy.inputs.append(Synced(turn.write.write_seq))
+            replica.disk.changes.records |= dict(turn.write.puts) | dict.fromkeys(turn.write.drops)
+            replica.inputs.append(Synced(turn.write.write_seq))
         if turn.ends:
-            copy.start()
+            replica.start()
         if turn.ends or turn.entered is not None:
-            self._link(copy)
+            self._link(replica)
         if turn.ends or turn.scc_sizes:
             self._active_us = self._now_us
-            self._progress(f"ordering at {copy.survivor.name}: {copy.engine.applied.commands:,} commands")
+            self._progress(f"ordering at {replica.survivor.name}: {replica.engine.applied.commands:,} commands")
         for peers, message in turn.sends:
             for peer in self._running.keys() & set(peers):
-                self._running[peer].inputs.append(Receive(peer=copy.me, message=message, epoch=turn.epoch))
+                self._running[peer].inputs.append(Receive(peer=replica.me, message=message, epoch=turn.epoch))

@@ -60,7 +60,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "code_defects": [
             *([missing] if missing else ()),
             *(() if driver.rollout is None else driver.rollout.defects),
-            *driver.hosts.defects,
+            *driver.host_check.defects,
             *(driver.machine.defects if isinstance(driver.machine, DescribedMachine) else ()),
         ],
         "peers": driver.links.status(),
@@ -103,7 +103,7 @@ def members_of(driver: Driver) -> dict[str, Any]:
     return {
         "cluster": driver.config.cluster,
         **membership.describe(),
-        "change": "" if job is None else f"{job.plan}: {job.text}",
+        "change": "" if job is None else f"{job.change}: {job.text}",
         "local_reads": driver.engine.local_reads.status(),
         "not_serving_reason": membership.why_not_serving(),
     }

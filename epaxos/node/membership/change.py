@@ -1,7 +1,7 @@
 """A change of the members, the protocol or the local reads, as an operator asks for it.
 
-The command line and `Replica` build a `Plan`, `EPAXOS CHANGE` carries it as arguments, and `steps.py` carries it out.
-This module only parses and validates; it reads no state of the cluster.
+The command line and `Replica` build a `ChangeRequest`, `EPAXOS CHANGE` sends it as arguments, and `steps.py` carries it
+out. This module only parses and validates; it reads no state of the cluster.
 """
 
 from collections.abc import Sequence
@@ -19,8 +19,8 @@ UNDECIDED: Final = "Keep all replicas running: the change may still happen. `epa
 """The advice that ends the error message when the outcome of a change is unknown."""
 
 
-class Plan(NamedTuple):
-    """The changes that one Stop makes. The empty plan changes nothing, but settles a change of unknown outcome."""
+class ChangeRequest(NamedTuple):
+    """The changes that one Stop makes. An empty request changes nothing, but settles a change of unknown outcome."""
 
     add: tuple[str, ...] = ()
     """The names of the learners to promote. A name that is also in `remove` replaces that voter's disk."""
@@ -39,15 +39,15 @@ class Plan(NamedTuple):
         return ", ".join(parts if self.leases is None else [*parts, str(self.leases)]) or "settle"
 
     def args(self) -> list[str]:
-        """Return the plan as arguments of `EPAXOS CHANGE`."""
+        """Return the change as arguments of `EPAXOS CHANGE`."""
         pairs = [*(("remove", name) for name in self.remove), *(("add", name) for name in self.add)]
         pairs += [(verb, str(each)) for verb, each in (("protocol", self.protocol), ("quorum", self.quorum)) if each]
         pairs += () if self.leases is None else self.leases.pairs()
         return [word for pair in pairs for word in pair]
 
     @classmethod
-    def parse(cls, args: Sequence[str]) -> Plan:
-        """Return the plan of `args`. Raises ConfigError."""
+    def parse(cls, args: Sequence[str]) -> ChangeRequest:
+        """Parse the arguments of `EPAXOS CHANGE`. Raises ConfigError."""
         found: dict[str, tuple[str, ...]] = dict.fromkeys(("add", "remove", "protocol", "quorum", *VERBS), ())
         if len(args) % 2 or not all(word.lower() in found for word in args[::2]):
             raise ConfigError(
@@ -66,7 +66,7 @@ class Plan(NamedTuple):
             raise ConfigError(f"a commit quorum is a number, not {size!r:.40}") from None
 
     def check(self, voters: Sequence[str]) -> None:
-        """Raise ConfigError unless the plan fits a cluster with these voters."""
+        """Raise ConfigError unless the change fits a cluster with these voters."""
         if self.protocol is not None and self.protocol not in installed():
             raise ConfigError(f"no protocol {self.protocol!r} is installed{nearest(str(self.protocol), installed())}")
         for names in (self.add, self.remove):
@@ -84,7 +84,7 @@ class Plan(NamedTuple):
         self.options(n)
 
     def options(self, n: int) -> bytes | None:
-        """Return the protocol's options for `n` voters, or None if the plan sets none. Raises ConfigError."""
+        """Return the protocol's options for `n` voters, or None if the change sets none. Raises ConfigError."""
         flexible, sizes = [name for name, spec in installed().items() if spec.is_flexible], commit_options(n)
         if self.quorum is None:
             return b"" if self.protocol in flexible else None

@@ -17,16 +17,16 @@ import trio
 
 from epaxos.engine.preflight import WAIT_S
 from epaxos.errors import EpaxosError
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.role import Membership
-from epaxos.node.membership.steps import Changes, Job
+from epaxos.node.membership.steps import ChangeRunner, Job
 from epaxos.node.observe.logger import Log
 
 LOOK_S: Final = 1.0
 """How often the voter of lane 0 looks for latecomers. Later lanes look less often, so that voters seldom race."""
 
 
-async def promote_latecomers(membership: Membership, changes: Changes, log: Log) -> None:
+async def promote_latecomers(membership: Membership, changes: ChangeRunner, log: Log) -> None:
     """Promote each latecomer that has caught up. Return once every voter has been met.
 
     No operator waits for these changes, so each obstacle is logged: once, even if the numbers in its text change.
@@ -35,11 +35,11 @@ async def promote_latecomers(membership: Membership, changes: Changes, log: Log)
     while roster.newest is None or not all(each.disk for each in roster.others()):
         await trio.sleep(LOOK_S * (1 + (membership.engine.lane or 0)))
         for learner in roster.learners():
-            plan = Plan(add=(learner.name,), remove=(learner.name,))
+            change = ChangeRequest(add=(learner.name,), remove=(learner.name,))
             try:
                 for dry_run in (True, False):  # dry run first: a waiting change would block an operator's change
                     if membership.is_voter and membership.is_latecomer(learner):
-                        await changes.carry_out(Job(plan, WAIT_S, dry_run=dry_run, is_automatic=True))
+                        await changes.carry_out(Job(change, WAIT_S, dry_run=dry_run, is_automatic=True))
             except EpaxosError as error:  # the next round tries again
                 if membership.is_latecomer(learner) and (cause := re.sub(r"\b\d+", "", str(error))) not in logged:
                     logged.add(cause)

@@ -1,4 +1,4 @@
-"""A change of the lease table, as an operator or a program asks for it. It is a part of a `Plan`.
+"""A change of the lease table, as an operator or a program asks for it. It is a part of a `ChangeRequest`.
 
 The change names prefixes, and not a whole table. The voter that proposes it applies it to the table of its present
 epoch, so two operators who change different prefixes lose nothing. This module reads no state of the cluster.

@@ -14,9 +14,9 @@ import trio
 from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome
 from epaxos.engine.turn import Input
 from epaxos.errors import ConfigError, EpaxosError, Rejected, Unknown
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.role import Membership
-from epaxos.node.membership.steps import Changes, Job
+from epaxos.node.membership.steps import ChangeRunner, Job
 from epaxos.node.observe.logger import Log
 from epaxos.node.observe.progress import Progress
 
@@ -56,7 +56,7 @@ async def apply_backup(membership: Membership, put: Callable[[Input], None], log
         await trio.sleep(STEP_S)
 
 
-async def promote_members(membership: Membership, changes: Changes, log: Log) -> None:
+async def promote_members(membership: Membership, changes: ChangeRunner, log: Log) -> None:
     """Promote the other replicas of `cluster.toml`, except read replicas, and return when they are voters."""
     roster, logged_s = membership.roster, -math.inf
 
@@ -74,7 +74,7 @@ async def promote_members(membership: Membership, changes: Changes, log: Log) ->
             report(f"waiting for {' '.join(absent)}: start the other members with this file, on empty directories")
         else:
             try:
-                await changes.carry_out(Job(Plan(add=names), math.inf, report))
+                await changes.carry_out(Job(ChangeRequest(add=names), math.inf, report))
             except EpaxosError as error:
                 report(str(error))
         await trio.sleep(STEP_S)

@@ -1,11 +1,10 @@
-"""Carries out a `Plan` at a voter: waits until it is safe for the quorum, proposes its Stop, and awaits the epoch.
+"""Carries out a change at a voter: waits until it is safe for the quorum, proposes its Stop, and awaits the new epoch.
 
-The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a plan
+The engine decides whether a Stop may be proposed (`engine/preflight.py`). This module finds the learners that a change
 names, waits, drains the voters that leave, and reports progress.
 
-`node/ports/admin.py` starts and polls the jobs of remote clients. `Replica` and `restored.py` call `Changes.carry_out`
-directly. A replica runs one change at a time; only the empty plan, which settles an undecided change, may run alongside
-it.
+`node/ports/admin.py` starts and polls the jobs of remote clients. `Replica` and `restored.py` call `carry_out`.
+A replica runs one change at a time. Only the empty change, which settles an unknown outcome, may run alongside it.
 """
 
 import math
@@ -22,7 +21,7 @@ from epaxos.engine.submission import Change, PatientWaiter, Waiter
 from epaxos.errors import TRANSIENT, ConfigError, EpaxosError, Rejected, Unknown
 from epaxos.machines.release import differences
 from epaxos.net.endpoint import DRAIN_MAX_S
-from epaxos.node.membership.change import UNDECIDED, Plan
+from epaxos.node.membership.change import UNDECIDED, ChangeRequest
 from epaxos.node.membership.lease_change import LeaseChange
 from epaxos.node.membership.role import LEARNER, READ_REPLICA, REMOVED, Membership
 from epaxos.node.peers.hello import join_option
@@ -59,7 +58,7 @@ class Job(PatientWaiter):
 
     def __init__(
         self,
-        plan: Plan,
+        change: ChangeRequest,
         timeout_s: float,
         progress: Callable[[str], object] | None = None,
         *,
@@ -72,7 +71,7 @@ class Job(PatientWaiter):
         """
         if not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise ConfigError(f"a timeout is a number of seconds above 0, not {timeout_s!r}")
-        self.plan = plan
+        self.change = change
         self.is_dry_run = dry_run
         self.is_automatic = is_automatic
         self.began_s = trio.current_time()
@@ -91,7 +90,7 @@ class Job(PatientWaiter):
         self._send_outcome, self.outcomes = trio.open_memory_channel[Rejected | Unknown | None](2)
         """The outcome of the Stop. After `Unknown`, the late outcome may follow."""
         self.met: set[str] = set()
-        """The names of the plan's learners that have been connected at some time during this job."""
+        """The names of the change's learners that have been connected at some time during this job."""
         self._progress = progress
         self._firsts: dict[str, tuple[float, int]] = {}
         """For each task of `estimate`: the trio time at which the most work was left, and that amount of work."""
@@ -123,7 +122,7 @@ class Job(PatientWaiter):
         return self
 
 
-class Changes:
+class ChangeRunner:
     """Runs the changes of members, protocol or local reads that operators request from this incarnation."""
 
     def __init__(self, membership: Membership, put: Callable[[Change], None]) -> None:
@@ -132,7 +131,7 @@ class Changes:
         self._engine = membership.engine
         self._put = put
         self.active: Job | None = None
-        """The job in progress, if any. Dry runs and the empty plan are never active."""
+        """The job in progress, if any. Dry runs and the empty change are never active."""
         self._jobs: dict[str, Job] = {}
         """The jobs of remote clients, by the token that the client chose, oldest first."""
         self.nursery: trio.Nursery | None = None
@@ -140,12 +139,12 @@ class Changes:
 
     # ---------------------------------------------------------------------------------------------- for remote clients
 
-    def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
+    def start(self, token: str, change: ChangeRequest, timeout_s: float, *, dry_run: bool = False) -> None:
         """Start a job in the background. A repeated call with the same token starts no second job."""
         if token not in self._jobs and self.nursery is not None:
             if len(self._jobs) >= JOBS_KEPT:
                 del self._jobs[next(key for key, job in self._jobs.items() if job is not self.active)]
-            self._jobs[token] = Job(plan, timeout_s, dry_run=dry_run)
+            self._jobs[token] = Job(change, timeout_s, dry_run=dry_run)
             self.nursery.start_soon(self._run, self._jobs[token])
 
     def poll(self, token: str, *, cancel: bool = False) -> dict[str, Any]:
@@ -171,20 +170,20 @@ class Changes:
     async def carry_out(self, job: Job) -> None:
         """Run a job, and return when a quorum has entered the new epoch. Raises ConfigError, Rejected or Unknown.
 
-        A dry run, and a plan that is already in force, return after the checks.
+        A dry run, and a change that is already in force, return after the checks.
         """
-        if job.plan == Plan():
+        if job.change == ChangeRequest():
             return await self._change(job)
         await self._overcome(job, self._check_promotion)
-        if self.active is not None:
-            raise Rejected("busy", f"another change is in progress ({self.active.plan}): wait for it, or interrupt it")
+        if (active := self.active) is not None:
+            raise Rejected("busy", f"another change is in progress ({active.change}): wait for it, or interrupt it")
         self.active = None if job.is_dry_run else job
         try:
             return await self._change(job)
         except Rejected as error:
             # A latecomer's promotion counts as success only after the whole wait. The operator may be moving that site
             # to a learner that has not connected yet.
-            if error.reason == "closed" or job.met or not self._was_promoted(job.plan, job.began_s - PROMOTED_S):
+            if error.reason == "closed" or job.met or not self._was_promoted(job.change, job.began_s - PROMOTED_S):
                 raise
         finally:
             if self.active is job:
@@ -194,16 +193,16 @@ class Changes:
     def _check_promotion(self) -> FailedPrecondition | None:
         if self.active is None or not self.active.is_automatic:
             return None
-        return FailedPrecondition(f"the voters are promoting {self.active.plan.add[0]}", "busy", ENTER_S)
+        return FailedPrecondition(f"the voters are promoting {self.active.change.add[0]}", "busy", ENTER_S)
 
-    def _was_promoted(self, plan: Plan, since_s: float) -> bool:
-        """True if a plan only replaces latecomers promoted since `since_s`, and no learner has their names."""
+    def _was_promoted(self, change: ChangeRequest, since_s: float) -> bool:
+        """True if a change only replaces latecomers promoted since `since_s`, and no learner has their names."""
         membership, roster = self._membership, self._roster
         running = [peer for peer in roster.voters(roster.configuration) if peer.is_linked or peer is roster.me]
         promoted = {peer.name for peer in running if membership.promoted_s.get(peer.disk, -math.inf) >= since_s}
         promoted -= membership.absent_learners()
-        only_replaces = bool(plan.add) and plan == Plan(add=plan.add, remove=plan.add)
-        return only_replaces and all(name in promoted and not self._candidates(plan, name) for name in plan.add)
+        only_replaces = bool(change.add) and change == ChangeRequest(add=change.add, remove=change.add)
+        return only_replaces and all(name in promoted and not self._candidates(change, name) for name in change.add)
 
     async def declare_local_reads(self, wanted: LeaseChange, timeout_s: float, *, dry_run: bool) -> None:
         """Carry out a change of local reads that a program requests at every start, perhaps at several replicas.
@@ -211,8 +210,8 @@ class Changes:
         If that lease table is already in force, this needs no quorum. Otherwise the change is tried until `timeout_s`
         is over, since the other replicas may still be starting. Raises as `carry_out`.
         """
-        plan = Plan(leases=wanted)
-        deadline_s = Job(plan, timeout_s).deadline_s
+        change = ChangeRequest(leases=wanted)
+        deadline_s = Job(change, timeout_s).deadline_s
         while True:
             known = self._roster.newest
             if known is not None:
@@ -221,7 +220,7 @@ class Changes:
                     return None
             try:
                 left_s = max(deadline_s - trio.current_time(), STEP_S)
-                return await self.carry_out(Job(plan, left_s, dry_run=dry_run))
+                return await self.carry_out(Job(change, left_s, dry_run=dry_run))
             except Rejected as error:
                 if dry_run or error.reason not in _PASSING or trio.current_time() >= deadline_s:
                     raise
@@ -230,26 +229,26 @@ class Changes:
     async def _change(self, job: Job) -> None:
         """Check, drain and propose, and repeat that until the job's own Stop ends the epoch.
 
-        The empty plan is repeated too, since it may have lost to an old Stop that this replica had missed.
+        The empty change is repeated too, since it may have lost to an old Stop that this replica had missed.
         """
         await self._overcome(job, lambda: self._engine.preflight.check_own(self._roster.me.name))
-        job.plan.check(self._current.names)
-        if job.plan.leases is not None:
-            job.plan.leases.check(self._current.names, self._current.leases)
+        job.change.check(self._current.names)
+        if job.change.leases is not None:
+            job.change.leases.check(self._current.names, self._current.leases)
         changes = self._membership.changes
-        is_made = partial(self._was_promoted, job.plan, job.began_s)
+        is_made = partial(self._was_promoted, job.change, job.began_s)
 
         def check() -> FailedPrecondition | None:
-            if job.plan != Plan() and self._membership.changes != changes:
+            if job.change != ChangeRequest() and self._membership.changes != changes:
                 raise Rejected("busy", "another change came first, and this one was not made: see `epaxos members`")
             return None if is_made() else self._check(job)
 
         repeat_until_s = math.inf  # bounds the repeats, or a voter whose link always breaks could never be removed
         while True:
             await self._overcome(job, check)
-            if job.is_dry_run or self._is_in_force(job.plan) or is_made():
+            if job.is_dry_run or self._is_in_force(job.change) or is_made():
                 return
-            if job.plan.remove:
+            if job.change.remove:
                 job.state = "proposed"  # from here on, the job goes on even if its client disconnects
                 await self._drain(job)
                 repeat_until_s = min(repeat_until_s, trio.current_time() + DRAIN_S)
@@ -261,19 +260,19 @@ class Changes:
                 # Drain again if a voter has resumed taking clients, as it does when its link to this replica breaks.
                 if self._undrained(job) - undrained and trio.current_time() < min(job.deadline_s, repeat_until_s):
                     continue
-            following = self._following(job.plan)
+            following = self._following(job.change)
             if await self._propose(job, following):
                 await self._await_entry(job, following)
                 return
             await trio.sleep(STEP_S)
 
-    def _is_in_force(self, plan: Plan) -> bool:
-        """True if a plan only asks for the present protocol and quorum, or for the present lease table."""
+    def _is_in_force(self, change: ChangeRequest) -> bool:
+        """True if a change only asks for the present protocol and quorum, or for the present lease table."""
         current = self._current
-        if plan.leases is not None:
-            return plan.leases.is_in_force(current.leases)
-        is_same_protocol = plan._replace(quorum=None) == Plan(protocol=current.protocol)
-        return is_same_protocol and plan.options(current.n) in (None, current.options)
+        if change.leases is not None:
+            return change.leases.is_in_force(current.leases)
+        is_same_protocol = change._replace(quorum=None) == ChangeRequest(protocol=current.protocol)
+        return is_same_protocol and change.options(current.n) in (None, current.options)
 
     async def _overcome(self, job: Job, find: Callable[[], FailedPrecondition | None]) -> None:
         """Poll `find` until it reports no failed precondition.
@@ -314,7 +313,7 @@ class Changes:
         job.deadline_s += trio.current_time() - began_s  # draining does not count against the job's timeout
 
     def _leaving(self, job: Job) -> list[Peer]:
-        return [peer for peer in self._roster.voters(self._current) if peer.name in job.plan.remove]
+        return [peer for peer in self._roster.voters(self._current) if peer.name in job.change.remove]
 
     def _undrained(self, job: Job) -> set[str]:
         """Return the names of the voters that leave, and may still have clients."""
@@ -335,7 +334,7 @@ class Changes:
         deadline_us = now_us() + self._roster.file.limits.request_timeout_ms * 1_000
         self._put(Change(job, following, deadline_us, job.asked_us))
         error = await job.outcomes.receive()
-        if isinstance(error, Unknown) and job.plan.add:  # only a change that adds voters has a caller's timeout
+        if isinstance(error, Unknown) and job.change.add:  # only a change that adds voters has a caller's timeout
             error = await self._await_late(job, following, error)
         if isinstance(error, Unknown):
             raise Unknown(f"{error}. {UNDECIDED}")
@@ -382,12 +381,12 @@ class Changes:
         return self._roster.configuration
 
     def _check(self, job: Job) -> FailedPrecondition | None:
-        """Return what the plan lacks, if anything: a learner, or a precondition of the engine's preflight check."""
-        for name in job.plan.add:
+        """Return what the change lacks, if anything: a learner, or a precondition of the engine's preflight check."""
+        for name in job.change.add:
             if found := self._check_learner(job, name):
                 return self._engine.preflight.check_present() or found
-        following = self._following(job.plan)
-        found = None if job.plan.leases is None else self._check_lease(following)
+        following = self._following(job.change)
+        found = None if job.change.leases is None else self._check_lease(following)
         return found or self._engine.preflight.check(following, job.asked_us)
 
     def _check_lease(self, following: Configuration) -> FailedPrecondition | None:
@@ -403,10 +402,10 @@ class Changes:
             return FailedPrecondition(text, "malformed")
         return None
 
-    def _candidates(self, plan: Plan, name: str) -> list[Peer]:
+    def _candidates(self, change: ChangeRequest, name: str) -> list[Peer]:
         """Return the learners with this name. A removed disk does not count for `replace`, which may be repeated."""
         named = [peer for peer in self._roster.learners() if peer.name == name and peer.report.peer]
-        for role in (LEARNER, READ_REPLICA, *(() if name in plan.remove else (REMOVED,))):
+        for role in (LEARNER, READ_REPLICA, *(() if name in change.remove else (REMOVED,))):
             if found := [peer for peer in named if self._membership.role_of(peer) == role]:
                 return found
         return []
@@ -416,7 +415,7 @@ class Changes:
 
         Raises ConfigError for a read replica.
         """
-        found = self._candidates(job.plan, name)
+        found = self._candidates(job.change, name)
         is_store = (machine := self._membership.rollback_check.me.machine) == MACHINE_KEY_VALUE
         if not found and (name in job.met or name in self._membership.absent_learners()):
             return FailedPrecondition(
@@ -458,14 +457,18 @@ class Changes:
             return FailedPrecondition(f"{name} cannot be reached at {address}: {advice}", wait_s=START_S)
         return None
 
-    def _following(self, plan: Plan) -> Configuration:
+    def _following(self, change: ChangeRequest) -> Configuration:
         """Return the next configuration. A replaced voter keeps its position."""
         current = self._roster.identified(self._current)
-        voters = {each.name: each for each in current.voters if each.name not in plan.remove or each.name in plan.add}
-        for name in plan.add:
-            peer = self._candidates(plan, name)[0]
+        voters = {
+            each.name: each for each in current.voters if each.name not in change.remove or each.name in change.add
+        }
+        for name in change.add:
+            peer = self._candidates(change, name)[0]
             voters[name] = Member(NO_MEMBER, name, peer.disk, peer.report.peer, peer.report.client)
-        following = current.successor(voters=voters.values(), protocol=plan.protocol, options=plan.options(len(voters)))
-        if plan.leases is None:
+        following = current.successor(
+            voters=voters.values(), protocol=change.protocol, options=change.options(len(voters))
+        )
+        if change.leases is None:
             return following
-        return following._replace(leases=plan.leases.applied_to(current.leases, self._roster.diameter_us))
+        return following._replace(leases=change.leases.applied_to(current.leases, self._roster.diameter_us))

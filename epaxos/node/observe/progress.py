@@ -29,7 +29,7 @@ class Progress:
             self._log.event(self._event, f"{count} {self._unit} so far", **{self._unit: count})
 
 
-class AloudView:
+class ProgressView:
     """A `LogView` that reports the progress of scans, since protocols read the whole log when they start."""
 
     def __init__(self, view: LogView, log: Log) -> None:

@@ -19,7 +19,7 @@ from epaxos.net.compression import expanded
 from epaxos.net.endpoint import READ_BYTES, Endpoint
 from epaxos.net.frames import (
     CLOCK,
-    COPY,
+    DUPLICATE,
     EPOCH,
     PING,
     POLL,
@@ -29,19 +29,19 @@ from epaxos.net.frames import (
     REPORT,
     ZSTD,
     Control,
-    Copy,
+    Duplicate,
     Frame,
     FrameReader,
     control,
-    decode_copy,
+    decode_duplicate,
     encode_control,
-    encode_copy,
+    encode_duplicate,
     with_checksum,
 )
 from epaxos.net.inbox import Inbox
 from epaxos.net.outbox import Outbox
 from epaxos.node.peers.cluster_version import ClusterVersion
-from epaxos.node.peers.duplicates import BUDGET_BYTES, Copier, Merger
+from epaxos.node.peers.duplicates import BUDGET_BYTES, Duplicator, Merger
 from epaxos.node.peers.polls import PollFrame
 from epaxos.node.peers.report import Report
 from epaxos.node.peers.roster import Meters, Peer, Roster
@@ -93,7 +93,7 @@ class Outbound(Endpoint):
         self._meters = meters
         self._meter = _UNMEASURED
         self._tcp = tcp
-        self._copier = Copier()
+        self._duplicator = Duplicator()
         self._earlier_bytes = peer.outbox.taken_bytes
         """The bytes that earlier connections have taken from the outbox."""
         self._reader = FrameReader(_BACK_FRAME_BYTES, checksums=True)
@@ -108,10 +108,10 @@ class Outbound(Endpoint):
         for frame in self._reader.feed(data):
             if frame.header:
                 raise ProtocolError("a message came back on the link that was called")
-            if not frame.raw.startswith(COPY):
+            if not frame.raw.startswith(DUPLICATE):
                 self._on_pong(*control(frame))
             elif (other := self._peer.other_connection) is not None:
-                other.take_copy(decode_copy(frame))
+                other.take_duplicate(decode_duplicate(frame))
 
     def _on_pong(self, kind: int, token: int) -> None:
         """Give the engine's meter the round trip, and what TCP knows of the link."""
@@ -121,21 +121,21 @@ class Outbound(Endpoint):
             pong.unsent_bytes += other.unsent_bytes
         self._inbox.put(pong)
         self._meter = self._meters.get(self._peer.id, _UNMEASURED)
-        self._copier.on_pong(token)
+        self._duplicator.on_pong(token)
 
     def outgoing(self) -> bytes:
         """Return the frames that are due, joined."""
         data = self._outbox.take(now_us() + _HALF_TICK_US if self._outbox.delay_us else 0, CHUNK_BYTES)
         self._unsent_bytes, self.has_more = len(data), self._outbox.queue_bytes > 0
         if self._meter.is_lossy and data:
-            self._send_copy(data)
+            self._send_duplicate(data)
         return data
 
-    def _send_copy(self, data: bytes) -> None:
+    def _send_duplicate(self, data: bytes) -> None:
         offset = self._outbox.taken_bytes - self._earlier_bytes - len(data)
         other = self._peer.other_connection
-        if other is not None and (copy := self._copier.copy(offset, data)) is not None:
-            other.send_copy(copy)
+        if other is not None and (duplicate := self._duplicator.duplicate(offset, data)) is not None:
+            other.send_duplicate(duplicate)
 
     @property
     def due_us(self) -> int | None:
@@ -203,20 +203,20 @@ class Inbound(Endpoint):
                 self.close()  # at once, or a duplicate read in this step would continue after the bad frame
                 raise
 
-    def take_copy(self, copy: Copy) -> None:
+    def take_duplicate(self, duplicate: Duplicate) -> None:
         """Process a duplicate, unless reading is paused: the stream itself will bring the same bytes."""
-        if self._listening and (data := self._merger.new_in_copy(copy)):
+        if self._listening and (data := self._merger.new_in_duplicate(duplicate)):
             try:
                 self._read(data)
             except ProtocolError as error:  # end this stream, not the connection that brought the duplicate
                 self.close()
                 self.transport.end(str(error))
 
-    def send_copy(self, copy: Copy) -> None:
+    def send_duplicate(self, duplicate: Duplicate) -> None:
         """Queue a duplicate without the emulated delay, since its bytes have been delayed already."""
         if self._back.queue_bytes < BUDGET_BYTES:
-            self._back.put(0, with_checksum(encode_copy(copy)), always=True)
-            self._peer.copied_bytes += len(copy.data)
+            self._back.put(0, with_checksum(encode_duplicate(duplicate)), always=True)
+            self._peer.copied_bytes += len(duplicate.data)
 
     @property
     def unsent_bytes(self) -> int:

@@ -10,7 +10,7 @@ brings it first. So it reads the same stream as without duplicates, and no proto
 
 from typing import Final, Protocol as Interface
 
-from epaxos.net.frames import Copy
+from epaxos.net.frames import Duplicate
 
 BUDGET_BYTES: Final = 32 << 10
 """The most bytes that are duplicated between two pongs. So duplicates add at most 64 KiB a second to a busy link."""
@@ -23,14 +23,14 @@ class OtherConnection(Interface):
     def unsent_bytes(self) -> int:
         """The number of bytes that wait to be sent back on this connection."""
 
-    def send_copy(self, copy: Copy) -> None:
+    def send_duplicate(self, duplicate: Duplicate) -> None:
         """Send the peer a duplicate of bytes of this replica's stream, unless too many bytes wait."""
 
-    def take_copy(self, copy: Copy) -> None:
+    def take_duplicate(self, duplicate: Duplicate) -> None:
         """Receive a duplicate of bytes of the peer's stream."""
 
 
-class Copier:
+class Duplicator:
     """Makes the duplicates of one stream, within `BUDGET_BYTES`."""
 
     def __init__(self) -> None:
@@ -43,12 +43,12 @@ class Copier:
             self._stream = token
         self._room_bytes = BUDGET_BYTES
 
-    def copy(self, offset: int, data: bytes) -> Copy | None:
+    def duplicate(self, offset: int, data: bytes) -> Duplicate | None:
         """Return a duplicate of the bytes at this offset of the stream, or None if they exceed the budget."""
         if self._stream is None or len(data) > self._room_bytes:
             return None
         self._room_bytes -= len(data)
-        return Copy(self._stream, offset, data)
+        return Duplicate(self._stream, offset, data)
 
 
 class Merger:
@@ -75,11 +75,11 @@ class Merger:
         self._offset += len(data)
         return data
 
-    def new_in_copy(self, copy: Copy) -> bytes:
+    def new_in_duplicate(self, duplicate: Duplicate) -> bytes:
         """Return the new bytes of a duplicate. A duplicate that would leave a gap is ignored."""
-        if copy.stream != self._stream or copy.offset > self._offset:
+        if duplicate.stream != self._stream or duplicate.offset > self._offset:
             return b""
-        data = copy.data[self._offset - copy.offset :]
+        data = duplicate.data[self._offset - duplicate.offset :]
         self._offset += len(data)
         self._ahead_bytes += len(data)
         return data

@@ -48,7 +48,7 @@ def checksum(trait: Trait) -> int:
     return found
 
 
-class PeerHosts:
+class HostCheck:
     """Compares the traits in the reports of the other voters with those of this host."""
 
     def __init__(self, roster: Roster, log: Log, *, runs_program: bool) -> None:

@@ -111,9 +111,9 @@ class RollbackCheck:
         self._may_be_bootstrapping = trio.Event()
         """Set when `await_callers` has ended without a sign of an existing cluster."""
         peers = [peer.id for peer in roster.wanted()]
-        self._on_control = _Muster(peers, BOOTSTRAP_US if self._is_empty else INTRODUCE_US)
+        self._hellos_read = _Arrivals(peers, BOOTSTRAP_US if self._is_empty else INTRODUCE_US)
         """Step 1 of a start: waits until each dialed peer has sent its hello, or has proved unreachable."""
-        self._introduced = _Muster(peers, INTRODUCE_US)
+        self._introduced = _Arrivals(peers, INTRODUCE_US)
         """Step 2 of a start: waits until each peer has answered this replica's hello, or has proved unreachable."""
         self._outdated = ""
         """The reason why this incarnation must end, or an empty text."""
@@ -188,8 +188,8 @@ class RollbackCheck:
         """Return when the replica may take part: all peers that are up know of its new incarnation."""
         if self.awaits_callers:
             await self._may_be_bootstrapping.wait()
-        await self._on_control.complete()
-        for peer in self._on_control.missing:
+        await self._hellos_read.complete()
+        for peer in self._hellos_read.missing:
             self._introduced.arrive(peer)
         await self._introduced.complete()
         if self._outdated:
@@ -227,8 +227,8 @@ class RollbackCheck:
         is_acceptable = not self._examine(None, theirs)
         if is_acceptable and (self.me.home or self._names):
             self._on_hello(theirs)
-        self._on_control.arrive(peer)
-        await self._on_control.complete()
+        self._hellos_read.arrive(peer)
+        await self._hellos_read.complete()
         if self._outdated:
             raise Refused(self._outdated)
         if not is_acceptable:
@@ -247,7 +247,7 @@ class RollbackCheck:
 
     async def judge(self, expected: str | None, theirs: Hello) -> str:
         """Return why the peer is refused, or an empty text. An accepted peer is stored durably before the return."""
-        await self._on_control.complete()
+        await self._hellos_read.complete()
         async with self._judging:
             why_not = self._examine(expected, theirs)
             if why_not := why_not or why_too_old(theirs) or self.version.refusal_reason(theirs.name, theirs.newest):
@@ -265,7 +265,7 @@ class RollbackCheck:
 
     def called(self, peer: PeerId) -> None:
         """Record that an attempt to dial the peer has succeeded or failed, so that the start no longer waits for it."""
-        self._on_control.arrive(peer)
+        self._hellos_read.arrive(peer)
         if not self.bootstrap.proposal:  # with a proposal all voters are up, so keep waiting for the link
             self._introduced.arrive(peer)
 
@@ -413,7 +413,7 @@ class RollbackCheck:
                     continue  # the status reports `PeerRecords.failure`, and the next round tries again
 
 
-class _Muster:
+class _Arrivals:
     """Waits until each peer has arrived once, and at most `timeout_us` after the wait has begun."""
 
     def __init__(self, peers: Iterable[PeerId], timeout_us: int) -> None:

@@ -10,19 +10,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol as Interface
 
 from epaxos.errors import EpaxosError, Refused
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 
 OK: Final = b"+OK\r\n"
 
 
 class Jobs(Interface):
-    """The part of `membership.steps.Changes` through which remote clients start and follow a change."""
+    """The part of `membership.steps.ChangeRunner` through which remote clients start and follow a change."""
 
-    def start(self, token: str, plan: Plan, timeout_s: float, *, dry_run: bool = False) -> None:
-        """See `Changes.start`."""
+    def start(self, token: str, change: ChangeRequest, timeout_s: float, *, dry_run: bool = False) -> None:
+        """See `ChangeRunner.start`."""
 
     def poll(self, token: str, *, cancel: bool = False) -> Mapping[str, object]:
-        """See `Changes.poll`."""
+        """See `ChangeRunner.poll`."""
 
 
 class Administered(Interface):
@@ -90,7 +90,7 @@ def _change(request: Request) -> str:
     token, *args = request.args
     match [arg.lower() for arg in args[:2]]:
         case ["start" | "check" as verb, seconds] if re.fullmatch(r"\d+(\.\d+)?(e[+-]\d+)?", seconds):
-            request.replica.changes.start(token, Plan.parse(args[2:]), float(seconds), dry_run=verb == "check")
+            request.replica.changes.start(token, ChangeRequest.parse(args[2:]), float(seconds), dry_run=verb == "check")
         case [] | ["cancel"]:
             pass
         case _:

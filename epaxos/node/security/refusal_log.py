@@ -10,7 +10,7 @@ LINES_MAX: Final = 32
 """The most lines in a period."""
 
 
-class Refusals:
+class RefusalLog:
     """Lets each pair of a host and a cause into the log once in `PERIOD_S`."""
 
     def __init__(self) -> None:

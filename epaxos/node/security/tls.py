@@ -18,7 +18,7 @@ from epaxos.node.config import Config
 from epaxos.node.observe.logger import Log
 from epaxos.node.security import handshake
 from epaxos.node.security.certificates import Certificates, Loaded, Verified, certificates_of
-from epaxos.node.security.refusal_log import Refusals
+from epaxos.node.security.refusal_log import RefusalLog
 from epaxos.runtime.clock import next_tick
 from epaxos.runtime.signal import Signal
 
@@ -73,7 +73,7 @@ class Tls:
         self._log = log
         self._timeout_s = config.limits.handshake_timeout_ms / 1e3
         self._peer_pace, self._client_pace = handshake.Pace(), handshake.Pace()
-        self._refusals = Refusals()
+        self._refusal_log = RefusalLog()
         self._calls: Verified = WeakKeyDictionary()
         self._outdated = Signal()
         self._reload_error = ""
@@ -172,7 +172,7 @@ class Tls:
                 return stream
             except trio.BrokenResourceError as error:
                 why = reason(error)
-        if self._refusals.should_log(address, why):
+        if self._refusal_log.should_log(address, why):
             self._log.event("tls_refused", f"client {address}: {why}")
         return None
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from epaxos.node.config.security import DEFAULT_USER, Secret, UserConfig
 from epaxos.node.observe.logger import Log
-from epaxos.node.security.refusal_log import Refusals
+from epaxos.node.security.refusal_log import RefusalLog
 
 _OPEN: Final = frozenset({b"help", b"status", b"metrics", b"session", b"call", b"stale", b"unordered"})
 _ANONYMOUS: Final = UserConfig(name=DEFAULT_USER, role="admin", password=Secret())
@@ -32,7 +32,7 @@ class Users:
         """The user of a new connection, or None if it must log in."""
         self._known = {user.name.encode(): (user, [*map(_digest, user.passwords)]) for user in known}
         self._log = log
-        self._refusals = Refusals()
+        self._refusal_log = RefusalLog()
 
     def log_in(self, name: bytes | None, password: bytes, address: str) -> UserConfig | None:
         """Return the user if the password is right. The timing reveals neither the password nor its length."""
@@ -45,7 +45,7 @@ class Users:
             return user
         # Never log an unknown name: it may be a password in the wrong place.
         why = "no such user" if user is None else f"wrong password for {user.name}"
-        if self._log is not None and self._refusals.should_log(address, why):
+        if self._log is not None and self._refusal_log.should_log(address, why):
             self._log.event("auth_failed", f"client {address}: {why}")
         return None
 

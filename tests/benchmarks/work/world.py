@@ -60,7 +60,7 @@ class Node:
         self.due_us, self.syncs = 0, self.store.counters.syncs
 
     def has_work(self, now_us):
-        return self.due_us <= now_us or self.loop._again or self.loop.talkative or self.loop._epoll.poll(0)
+        return self.due_us <= now_us or self.loop._again or self.loop.woken or self.loop._epoll.poll(0)
 
     def has_synced(self):
         """Wait for the threads of the store. If they have made progress, take back their signal and return True."""

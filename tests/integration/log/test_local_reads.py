@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.cli import status as status_command
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.lease_change import LeaseChange
 from epaxos.node.observe.health import Health
 from epaxos.node.ports import admin
@@ -140,7 +140,7 @@ async def test_the_change_passes_the_preflight_check(autojump_clock: MockClock, 
 
 
 async def test_the_admin_command_changes_single_prefixes(autojump_clock: MockClock, cluster: Cluster) -> None:
-    await send(cluster, *Plan(leases=LeaseChange(add=(b"k", b"\xff %41"))).args())
+    await send(cluster, *ChangeRequest(leases=LeaseChange(add=(b"k", b"\xff %41"))).args())
     await send(cluster, "LEASE", "k:eu", "HOLDER", "IR", "LEASE-MS", "500")
     await send(cluster, "UNLEASE", "k")
     assert (holders(cluster), leases(cluster)["lease_ms"]) == ({"k:eu": "IR", "\\xff %41": "CA VA IR"}, 500)

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 import epaxos
 from epaxos.engine.submission import NO_CLIENT, Change
 from epaxos.node.membership import steps
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.peers import rollback_check, roster
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.runtime.clock import now_us
@@ -221,7 +221,7 @@ async def test_a_change_ends_with_the_command_that_asked_for_it(
     autojump_clock: MockClock, cluster: Cluster, cancel: bool
 ) -> None:
     jobs = cluster.replicas["CA"].changes
-    jobs.start("token", Plan(add=("OR",)), 600)
+    jobs.start("token", ChangeRequest(add=("OR",)), 600)
     assert jobs.poll("token", cancel=cancel)["state"] == "waiting"
     await trio.sleep(0 if cancel else steps.LEASE_S)
     join(cluster, "OR")

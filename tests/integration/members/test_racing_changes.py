@@ -6,22 +6,22 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.node.membership import steps
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from tests.support.cluster import Cluster, until
 from tests.support.members import join, named
 
 pytestmark = pytest.mark.trio
 
 
-async def waiting_for_a_learner(cluster: Cluster) -> steps.Changes:
+async def waiting_for_a_learner(cluster: Cluster) -> steps.ChangeRunner:
     """Begin a remote client's change at CA, which waits because its learner has not started."""
     jobs = cluster.replicas["CA"].changes
-    jobs.start("token", Plan(add=("OR",)), 600)
+    jobs.start("token", ChangeRequest(add=("OR",)), 600)
     await until(lambda: "no learner OR" in jobs.poll("token")["text"])
     return jobs
 
 
-async def failure(jobs: steps.Changes) -> str:
+async def failure(jobs: steps.ChangeRunner) -> str:
     await until(lambda: jobs.poll("token")["state"] in ("done", "failed"))
     assert jobs.poll("token")["error"] == "Rejected"
     return jobs.poll("token")["text"]
@@ -82,13 +82,13 @@ async def test_the_outcome_of_a_change_that_a_replica_does_not_know_is_unknown(
 async def test_a_committed_change_whose_voters_do_not_enter_is_not_reported_as_done(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose = steps.Changes._propose
+    propose = steps.ChangeRunner._propose
 
-    async def propose_without_va(self: steps.Changes, *arguments: object) -> bool:
+    async def propose_without_va(self: steps.ChangeRunner, *arguments: object) -> bool:
         for wire in (*cluster.network.wires("VA", "CA"), *cluster.network.wires("VA", "IR")):
             wire.stall()  # CA would notice a stop at once, and refuse the change
         return await propose(self, *arguments)
 
-    monkeypatch.setattr(steps.Changes, "_propose", propose_without_va)
+    monkeypatch.setattr(steps.ChangeRunner, "_propose", propose_without_va)
     with pytest.raises(epaxos.Unknown, match="is committed, and has no quorum without VA"):
         await cluster.replicas["CA"].remove_members("IR")

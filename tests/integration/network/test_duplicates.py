@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from epaxos.net.frames import Copy
+from epaxos.net.frames import Duplicate
 from epaxos.node.config.security import Secret
 from epaxos.node.peers.connections import PING_EVERY_US
 from epaxos.node.peers.duplicates import BUDGET_BYTES, Merger
@@ -110,14 +110,14 @@ async def test_copies_that_fill_a_thin_link_stop(
 async def test_copies_go_on_after_either_connection_has_broken(
     autojump_clock: MockClock, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, broken: tuple[str, str]
 ) -> None:
-    helped, new_in_copy = set(), Merger.new_in_copy
+    helped, new_in_duplicate = set(), Merger.new_in_duplicate
 
-    def watched(merger: Merger, copy: Copy) -> bytes:
-        if data := new_in_copy(merger, copy):
+    def watched(merger: Merger, duplicate: Duplicate) -> bytes:
+        if data := new_in_duplicate(merger, duplicate):
             helped.add(merger)
         return data
 
-    monkeypatch.setattr(Merger, "new_in_copy", watched)
+    monkeypatch.setattr(Merger, "new_in_duplicate", watched)
     await start(cluster, 0.05)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: write(cluster, per_s=20, seconds=10))

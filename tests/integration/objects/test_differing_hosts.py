@@ -38,7 +38,7 @@ async def test_hosts_differ_is_logged_once_and_is_no_defect(autojump_clock, make
     async with running(make_config(3), machine) as cluster:
         await until(lambda: len(cluster.events("IR", "hosts_differ")) == 2)
         await until(lambda: cluster.events("CA", "hosts_differ"))
-        cluster.replicas["CA"].dispatcher.driver.hosts.look()
+        cluster.replicas["CA"].dispatcher.driver.host_check.look()
         (event,) = cluster.events("CA", "hosts_differ")
         assert event["text"].startswith("the host of IR differs from this one in `**` and `math`")
         assert not cluster.replicas["CA"].status()["code_defects"]

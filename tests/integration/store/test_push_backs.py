@@ -9,7 +9,7 @@ from epaxos.engine.submission import Backlog, too_new
 from epaxos.kv.machine import Kv
 from epaxos.kv.parse.commands import plan
 from epaxos.net.endpoint import DRAIN_S
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.steps import Job
 from tests.support.fake_replica import request
 from tests.support.gateway import Site, ask, receive_rest, settled, words
@@ -100,7 +100,7 @@ async def test_a_removal_waits_for_a_slow_push_back(autojump_clock, world, nurse
     await (await popping(world)).aclose()
     nursery.start_soon(drain)
     nursery.start_soon(be_busy)
-    await world.cluster.replicas["CA"].changes.carry_out(Job(Plan(remove=("IR",)), timeout_s))
+    await world.cluster.replicas["CA"].changes.carry_out(Job(ChangeRequest(remove=("IR",)), timeout_s))
     assert await ask(world.call("CA"), "llen jobs") == ONE
 
 

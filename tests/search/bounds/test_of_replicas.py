@@ -5,7 +5,7 @@ import pytest
 import epaxos
 from epaxos.engine.snapshot import merger
 from epaxos.node.membership import steps
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.peers import links
 from epaxos.testing import cluster
 from tests.support.cluster import History, until
@@ -89,7 +89,7 @@ async def test_a_replica_remembers_only_its_last_changes(autojump_clock):
     async with cluster(History) as sites:
         jobs = sites.replicas["CA"].changes
         for token in map(str, range(steps.JOBS_KEPT + 1)):
-            jobs.start(token, Plan(protocol="raft"), 10, dry_run=True)
+            jobs.start(token, ChangeRequest(protocol="raft"), 10, dry_run=True)
             await until(lambda: jobs.poll(token)["state"] == "done")  # noqa: B023
         assert list(jobs._jobs) == [str(number + 1) for number in range(steps.JOBS_KEPT)]
 

@@ -39,7 +39,7 @@ def test_the_log_of_an_epoch_names_only_a_few_leases():
 
 @pytest.mark.trio
 async def test_only_a_few_refusals_of_a_period_are_logged(autojump_clock):
-    seen = refusal_log.Refusals()
+    seen = refusal_log.RefusalLog()
     assert sum(seen.should_log(f"127.0.0.{host}:1", "wrong") for host in range(40)) == refusal_log.LINES_MAX
 
 

@@ -10,7 +10,7 @@ import trio
 
 from epaxos.client import Client
 from epaxos.node.config import Config
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.protocols.registry import drawn, spec_of
 from epaxos.runtime.terminal.console import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
 from tests.search.operations import faults
@@ -35,14 +35,14 @@ async def add(world: World) -> None:
     count = min(world.rng.choice([1, 1, 2]), VOTERS_MAX - len(world.cluster.names))
     if learners := [_start_learner(world) for _ in range(count)]:
         names = tuple(host.name for host in learners)
-        await _change(world, Plan(add=names), ["members", "add", *names, *_WAIT], learners)
+        await _change(world, ChangeRequest(add=names), ["members", "add", *names, *_WAIT], learners)
 
 
 async def remove(world: World) -> None:
     """Remove one or two voters, running or not."""
     names = world.cluster.names
     if chosen := tuple(world.rng.sample(names, min(world.rng.choice([1, 1, 2]), len(names) - 1))):
-        await _change(world, Plan(remove=chosen), ["members", "remove", *chosen])
+        await _change(world, ChangeRequest(remove=chosen), ["members", "remove", *chosen])
 
 
 def waiting_learners(world: World) -> list[Host]:
@@ -61,7 +61,7 @@ async def replace(world: World) -> None:
         is_renamed = world.rng.random() < 0.3 or len(cluster.names) == 1  # a file lists a name only once
         learner = _start_learner(world, "" if is_renamed else name)
     words = ["members", "replace", name, *(() if learner.name == name else ("--with", learner.name)), *_WAIT]
-    await _change(world, Plan(add=(learner.name,), remove=(name,)), words, [learner], is_new=not waiting)
+    await _change(world, ChangeRequest(add=(learner.name,), remove=(name,)), words, [learner], is_new=not waiting)
 
 
 async def switch(world: World) -> None:
@@ -69,7 +69,7 @@ async def switch(world: World) -> None:
     protocol, n = world.rng.choice(drawn()), len(world.cluster.names)
     quorum = 2 if spec_of(protocol).is_flexible and n >= 4 and world.rng.random() < 0.7 else None
     words = ["protocol", protocol, *(("--commit-quorum", quorum) if quorum else ())]
-    await _change(world, Plan(protocol=protocol, quorum=quorum), words)
+    await _change(world, ChangeRequest(protocol=protocol, quorum=quorum), words)
 
 
 async def race(world: World) -> None:
@@ -78,13 +78,13 @@ async def race(world: World) -> None:
     if not world.is_healthy:
         return
     names = rng.choices(cluster.names, k=2 if len(cluster.names) > 2 else len(cluster.names) - 1)
-    lines = [(Plan(remove=(name,)), ["members", "remove", name]) for name in names]
-    lines += [(Plan(protocol=name), ["protocol", name]) for name in rng.sample(drawn(), 2)]
-    ended: list[tuple[Plan, Process]] = []
+    lines = [(ChangeRequest(remove=(name,)), ["members", "remove", name]) for name in names]
+    lines += [(ChangeRequest(protocol=name), ["protocol", name]) for name in rng.sample(drawn(), 2)]
+    ended: list[tuple[ChangeRequest, Process]] = []
 
-    async def run(plan: Plan, words: Sequence[object]) -> None:
+    async def run(change: ChangeRequest, words: Sequence[object]) -> None:
         await trio.sleep(rng.choice([0, 0.02, 0.1]))
-        ended.append((plan, await world.run(*words)))
+        ended.append((change, await world.run(*words)))
 
     async with trio.open_nursery() as nursery:
         for line in rng.sample(lines, 2):
@@ -93,8 +93,8 @@ async def race(world: World) -> None:
     for order in permutations(each for each in ended if not is_refused(each[1])):
         cluster.shapes = before
         with suppress(Violation):
-            for plan, command in order:
-                cluster.changed(plan, is_certain=command.code == EXIT_DONE)
+            for change, command in order:
+                cluster.changed(change, is_certain=command.code == EXIT_DONE)
             after += cluster.shapes
     if not after:
         raise Violation(f"two changes that exclude each other were reported as done: {ended[0][0]}, {ended[1][0]}")
@@ -110,7 +110,7 @@ def is_refused(command: Process) -> bool:
 
 async def settle(world: World) -> None:
     """Decide a pending change. The table that this prints is final."""
-    await _change(world, Plan(), ["members", "--settle"])
+    await _change(world, ChangeRequest(), ["members", "--settle"])
 
 
 async def add_read_replica(world: World) -> None:
@@ -169,9 +169,9 @@ def _forget_password(world: World, host: Host) -> None:
 
 
 async def _change(
-    world: World, plan: Plan, words: Sequence[object], learners: Sequence[Host] = (), *, is_new: bool = True
+    world: World, change: ChangeRequest, words: Sequence[object], learners: Sequence[Host] = (), *, is_new: bool = True
 ) -> None:
-    """Run the command of a plan, and check its outcome. The `learners` that are not new may be in any state."""
+    """Run the command of a change, and check its outcome. The `learners` that are not new may be in any state."""
     cluster, has_accident = world.cluster, world.has_accident(0.35)
     if learners:
         world.list_hosts(*learners)
@@ -179,39 +179,41 @@ async def _change(
     await world.let_notice()
     served = await world.server() is not None and not has_accident
     is_due = served and world.is_healthy and is_new
-    if plan != Plan() and world.rng.random() < _DRY_RUNS:
+    if change != ChangeRequest() and world.rng.random() < _DRY_RUNS:
         await world.run(*words, "--dry-run")  # the next table of the members shows whether it has changed anything
         return
     async with Client(FILE, retry_ms=TIMEOUT_S * 1_000) as client:
         follows = partial(cluster.ledger.append, client, "a client of the whole cluster")
         has_client = is_due and await follows()
         wait = _DUE_WAIT if is_due and learners else ()
-        command = await carry_out(world, plan, (*words, *wait), has_accident=has_accident)
+        command = await carry_out(world, change, (*words, *wait), has_accident=has_accident)
         if is_due and command.code != EXIT_DONE:
-            raise Violation(f"a healthy cluster does not make a valid change: {plan}: {command.last_words}")
+            raise Violation(f"a healthy cluster does not make a valid change: {change}: {command.last_words}")
         if served:
-            await world.must(world.server, f"a change has stopped the cluster: {plan}, with exit code {command.code}")
+            await world.must(world.server, f"a change has stopped the cluster: {change}, with exit code {command.code}")
         if command.code == EXIT_DONE:
-            await _after(world, [host for host in learners if host in cluster.voters and is_new], plan.remove)
+            await _after(world, [host for host in learners if host in cluster.voters and is_new], change.remove)
         if has_client:
-            await world.must(follows, f"a client has lost its cluster: after {plan}")
+            await world.must(follows, f"a client has lost its cluster: after {change}")
 
 
-async def carry_out(world: World, plan: Plan, words: Sequence[object], *, has_accident: bool = False) -> Process:
+async def carry_out(
+    world: World, change: ChangeRequest, words: Sequence[object], *, has_accident: bool = False
+) -> Process:
     """Run the command, and tell the model its outcome."""
     commands: list[Process] = []
     with accident(world, commands) if has_accident else nullcontext():
         command = await world.run(*words, on=commands.append)
-    if command.code == EXIT_DONE and plan.protocol and len(world.cluster.shapes) > 1:
-        world.cluster.changed(plan, is_certain=False)  # a switch to the present protocol decides no pending change
+    if command.code == EXIT_DONE and change.protocol and len(world.cluster.shapes) > 1:
+        world.cluster.changed(change, is_certain=False)  # a switch to the present protocol decides no pending change
     elif command.code == EXIT_DONE:
-        world.cluster.changed(plan, is_certain=True)
+        world.cluster.changed(change, is_certain=True)
         world.cluster.confirm(command.result)
     elif not is_refused(command):
-        world.cluster.changed(plan, is_certain=False)
+        world.cluster.changed(change, is_certain=False)
         await trio.sleep(1)
-        if plan != Plan() and world.rng.random() < 0.5:  # the remedy that the message names
-            await carry_out(world, Plan(), ["members", "--settle"])
+        if change != ChangeRequest() and world.rng.random() < 0.5:  # the remedy that the message names
+            await carry_out(world, ChangeRequest(), ["members", "--settle"])
     return command
 
 

@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from tests.search.operations.hosts import Host
 from tests.search.operations.ledger import Ledger, Violation
 
@@ -34,16 +34,16 @@ class Shape(NamedTuple):
         n = len(self.voters)
         return max(n // 2 + 1, n + 1 - (self.commit_quorum or n))
 
-    def after(self, plan: Plan, directories: Mapping[str, str]) -> Iterator[Shape]:
-        """Yield each shape that a plan may lead to. `directories` maps all disks to their names."""
-        staying = [(name, disk) for name, disk in self.voters if name not in plan.remove]
-        if len(staying) + len(plan.remove) != len(self.voters) or any(name in plan.add for name, _ in staying):
+    def after(self, change: ChangeRequest, directories: Mapping[str, str]) -> Iterator[Shape]:
+        """Yield each shape that a change may lead to. `directories` maps all disks to their names."""
+        staying = [(name, disk) for name, disk in self.voters if name not in change.remove]
+        if len(staying) + len(change.remove) != len(self.voters) or any(name in change.add for name, _ in staying):
             return
         learners = [(name, disk) for disk, name in directories.items() if disk not in self.disks]
-        for added in product(*([each for each in learners if each[0] == name] for name in plan.add)):
+        for added in product(*([each for each in learners if each[0] == name] for name in change.add)):
             voters = tuple(sorted((*staying, *added)))
             kept = self.commit_quorum if len(voters) == len(self.voters) else None
-            yield Shape(voters, plan.protocol or self.protocol, plan.quorum if plan.protocol else kept)
+            yield Shape(voters, change.protocol or self.protocol, change.quorum if change.protocol else kept)
 
 
 class Entry(NamedTuple):
@@ -116,12 +116,12 @@ class Cluster:
         stateless = self.stateless if needs_state else set()
         return all(len(voters) >= shape.needed and voters - stateless for shape, voters in present)
 
-    def changed(self, plan: Plan, *, is_certain: bool) -> None:
+    def changed(self, change: ChangeRequest, *, is_certain: bool) -> None:
         """Take note of a change that was done, or whose outcome is unknown. Raises Violation."""
         self.directories |= {host.disk: host.name for host in self.hosts if host.disk}
-        following = [each for shape in self.shapes for each in shape.after(plan, self.directories)]
+        following = [each for shape in self.shapes for each in shape.after(change, self.directories)]
         if is_certain and not following:
-            raise Violation(f"an impossible change was reported as done: {plan}, on {self.shapes[0]}")
+            raise Violation(f"an impossible change was reported as done: {change}, on {self.shapes[0]}")
         self.shapes = list(dict.fromkeys(following if is_certain else [*self.shapes, *following]))
 
     def confirm(self, members: Mapping[str, Any]) -> None:

@@ -16,7 +16,7 @@ import trio
 from epaxos import LogEntry
 from epaxos.cli.app import run
 from epaxos.kv.scripting.scripts import KEPT
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from tests.conftest import WITHIN_S
 from tests.search import cli
 from tests.search.operations import aftermath, neighbours, overlaps
@@ -171,7 +171,7 @@ def test_a_replica_that_closes_no_client_is_found(kind: str, monkeypatch: pytest
             lambda self: [],
             "switched to machine_version|switches too early",
         ),
-        ("epaxos.node.assembly.Parts.missing_machine", "", "answered without the machine"),
+        ("epaxos.node.assembly.Assembly.missing_machine", "", "answered without the machine"),
         ("epaxos.node.membership.role.Membership.is_latecomer", lambda self, peer: False, "has not begun"),
         ("epaxos.engine.epochs.configuration.Configuration.batch_base", 0, "two entries have one id"),
     ],
@@ -235,7 +235,7 @@ def test_the_ledger_refuses_a_wrong_state(items: str, complaint: str) -> None:
 def test_only_an_unknown_outcome_leaves_both_tables_possible() -> None:
     def confirm(names: str, *, is_certain: bool) -> None:
         cluster = Cluster(Ledger("w"), [], shapes=[Shape((("A", "a"), ("B", "b")), "raft")])
-        cluster.changed(Plan(remove=("B",)), is_certain=is_certain)
+        cluster.changed(ChangeRequest(remove=("B",)), is_certain=is_certain)
         rows = [{"name": name, "disk": name.lower(), "role": "voter"} for name in names]
         cluster.confirm({"members": rows, "protocol": "raft", "quorums": {"commit": len(rows)}})
 

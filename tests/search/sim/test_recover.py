@@ -196,6 +196,8 @@ def test_disaster_recovery_from_half_of_the_voters_loses_writes_if_salvage_is_re
 
 
 def test_disaster_recovery_from_a_quorum_loses_writes_if_its_barrier_is_removed(monkeypatch):
-    monkeypatch.setattr(survivor_engines.Rerun, "run", lambda self: 2 * len(self.voters) > self.configuration.n)
+    monkeypatch.setattr(
+        survivor_engines.SurvivorCluster, "run", lambda self: 2 * len(self.voters) > self.configuration.n
+    )
     with pytest.raises(AssertionError, match="lost"):
         disasters("epaxos", 100, [3])

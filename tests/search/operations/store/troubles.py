@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from epaxos.node.membership.change import Plan
+from epaxos.node.membership.change import ChangeRequest
 from epaxos.protocols.registry import drawn
 from epaxos.runtime.clock import now_us
 from tests.search.operations import changes, faults
@@ -138,7 +138,7 @@ def _may_change(sites: Sites, host: Host) -> bool:
 async def _remove(sites: Sites, rng: Random, host: Host) -> None:
     """Remove a voter, and leave it running. Its clients must find the others."""
     if _may_change(sites, host) and len(sites.cluster.names) > 2:
-        await changes.carry_out(sites, Plan(remove=(host.name,)), ["members", "remove", host.name])
+        await changes.carry_out(sites, ChangeRequest(remove=(host.name,)), ["members", "remove", host.name])
 
 
 async def _add(sites: Sites, rng: Random, host: Host) -> None:
@@ -146,7 +146,7 @@ async def _add(sites: Sites, rng: Random, host: Host) -> None:
         learner = changes.set_up(sites, "", "--join")
         sites.start(learner)
         sites.list_hosts(learner)
-        await changes.carry_out(sites, Plan(add=(learner.name,)), ["members", "add", learner.name, *_WAIT])
+        await changes.carry_out(sites, ChangeRequest(add=(learner.name,)), ["members", "add", learner.name, *_WAIT])
 
 
 async def _replace(sites: Sites, rng: Random, host: Host) -> None:
@@ -161,12 +161,12 @@ async def _replace(sites: Sites, rng: Random, host: Host) -> None:
         sites.start(learner := changes.set_up(sites, "", "--join"))
     sites.list_hosts(learner)
     words = ["members", "replace", host.name, *(() if learner is host else ("--with", learner.name)), *_WAIT]
-    await changes.carry_out(sites, Plan(add=(learner.name,), remove=(host.name,)), words)
+    await changes.carry_out(sites, ChangeRequest(add=(learner.name,), remove=(host.name,)), words)
 
 
 async def _switch(sites: Sites, rng: Random, host: Host) -> None:
     protocol = rng.choice(drawn())
-    await changes.carry_out(sites, Plan(protocol=protocol), ["protocol", protocol])
+    await changes.carry_out(sites, ChangeRequest(protocol=protocol), ["protocol", protocol])
 
 
 async def _change_leases(sites: Sites, rng: Random, host: Host) -> None:
