@@ -30,7 +30,7 @@ from epaxos.node.incarnation import Incarnation, Setup
 from epaxos.node.monitor.port import serving_http
 from epaxos.node.monitor.subject import Subject
 from epaxos.node.peers.rollback_check import Joined
-from epaxos.node.ports.guest import Guest
+from epaxos.node.ports.added_server import Guest
 from epaxos.node.replica import Replica
 from epaxos.node.stop import give_up_leases, stay_while_needed
 from epaxos.runtime import system, threads

@@ -25,7 +25,7 @@ from epaxos.node.config.reload import LiveConfig
 from epaxos.node.config.security import UserConfig
 from epaxos.node.driver import Driver
 from epaxos.node.ports import admin
-from epaxos.node.ports.doorman import doorman
+from epaxos.node.ports.busy_reply import doorman
 from epaxos.node.ports.open_files import room_for_clients
 from epaxos.node.replica import Replica
 from epaxos.node.security.users import Users, needs_admin, no_permission

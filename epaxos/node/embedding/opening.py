@@ -30,7 +30,7 @@ from epaxos.node.membership.role import Joining
 from epaxos.node.node import Machine, Node
 from epaxos.node.observe.logger import Log
 from epaxos.node.observe.logging_bridge import LoggingLog
-from epaxos.node.ports import doorman
+from epaxos.node.ports import busy_reply
 from epaxos.node.replica import Replica
 from epaxos.node.security.users import Users
 from epaxos.runtime import threads
@@ -149,7 +149,7 @@ def _give_port(port: ObjectPort | None, machine: Machine) -> None:
     elif port is not None:
         raise TypeError("`clients` is for a plain log or epaxos.SqliteMachine: a worker cannot be trusted to name keys")
     if getattr(machine, "port", None) is not None:
-        threads.reserve(doorman.THREAD)  # reserve it now: the port's task may start only after the block has begun
+        threads.reserve(busy_reply.THREAD)  # reserve it now: the port's task may start only after the block has begun
 
 
 @contextmanager

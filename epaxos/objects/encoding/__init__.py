@@ -1,1 +1,1 @@
-"""The parts of `values.Codec`, and `foresight.py`, which tells from annotations what a codec could not encode."""
+"""The parts of `values.Codec`, and `hint_checks.py`, which tells from annotations what a codec could not encode."""

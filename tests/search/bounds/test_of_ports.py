@@ -15,7 +15,7 @@ from epaxos.cli import restore_keys, status
 from epaxos.client import Client
 from epaxos.kv.machine import PyKv
 from epaxos.node.config import Address, Config
-from epaxos.node.ports import doorman
+from epaxos.node.ports import busy_reply
 from tests.conftest import WITHIN_S
 from tests.support.gateway import open_sites, receive_rest
 
@@ -47,17 +47,17 @@ async def test_only_so_much_of_a_status_page_is_read(cluster_text, monkeypatch, 
 
 
 async def test_the_doorman_answers_more_callers_than_it_takes_at_a_time(monkeypatch):
-    monkeypatch.setattr(doorman, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(busy_reply, "CONNECTIONS_MAX", 2)
     driver = SimpleNamespace(hosted=SimpleNamespace(reading_since_s=monotonic() - 60), tls=None)
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     callers = [socket.create_connection(listener.socket.getsockname(), WITHIN_S) for _ in range(5)]
     for caller in callers:
         caller.sendall(b"PING\r\n")
     async with listener:
-        with doorman.doorman(driver, [listener]):
+        with busy_reply.replying_busy(driver, [listener]):
             for caller in callers:
                 with caller:
-                    assert caller.recv(1_000).startswith(f"-{doorman.IN_A_READ}".encode())
+                    assert caller.recv(1_000).startswith(f"-{busy_reply.IN_A_READ}".encode())
 
 
 async def test_a_read_that_was_in_flight_at_two_crashes_goes_to_no_third_replica(autojump_clock, cluster_text):

@@ -9,7 +9,7 @@ import pytest
 
 import epaxos
 from epaxos.machines.spool import Spool
-from epaxos.objects.encoding.foresight import dropped_field, readable, unreadable, unsaveable
+from epaxos.objects.encoding.hint_checks import dropped_field, readable, unreadable, unsaveable
 from epaxos.objects.schema import schema_of
 from epaxos.objects.state import ObjectState
 from tests.support.pythons import needs_3_15

@@ -11,7 +11,7 @@ import pytest
 
 import epaxos
 from epaxos.machines.object_commands import array_of
-from epaxos.objects.encoding.foresight import readable, unreadable, unsaveable
+from epaxos.objects.encoding.hint_checks import readable, unreadable, unsaveable
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import raised, result_of
 from epaxos.objects.schema import schema_of
