@@ -16,7 +16,7 @@ class Stranger(ConnectionError):
     """The server at an address is not the replica that the client expects there."""
 
 
-class Places:
+class Addresses:
     """Gives each address a number that never changes. The addresses of the file come first, in the file's order."""
 
     def __init__(self, config: Config) -> None:

@@ -30,7 +30,7 @@ from epaxos.node.incarnation import Incarnation, Setup
 from epaxos.node.monitor.port import serving_http
 from epaxos.node.monitor.subject import Subject
 from epaxos.node.peers.rollback_check import Joined
-from epaxos.node.ports.added_server import Guest
+from epaxos.node.ports.added_server import AddedServer
 from epaxos.node.replica import Replica
 from epaxos.node.stop import give_up_leases, stay_while_needed
 from epaxos.runtime import system, threads
@@ -103,7 +103,7 @@ class Node:
         self._has_begun = trio.Event()
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The driver of the incarnation that takes clients, and the nursery in which its ports run."""
-        self._guests: list[Guest] = []
+        self._added_servers: list[AddedServer] = []
         self._signals = ExitStack()
         self._is_stopping = False
         self._has_stopped = False
@@ -156,15 +156,15 @@ class Node:
         """Run a program's own `server` in each incarnation, until it returns or the node ends. Raises its error."""
         if self._has_ended:
             return
-        guest = Guest(partial(server, self.live))
-        self._guests.append(guest)
+        added = AddedServer(partial(server, self.live))
+        self._added_servers.append(added)
         if self._serving is not None and not self._is_stopping:
-            guest.start(*self._serving)
+            added.start(*self._serving)
         try:
-            await guest.wait()
+            await added.wait()
         finally:
-            self._guests.remove(guest)
-            await guest.cancel()
+            self._added_servers.remove(added)
+            await added.cancel()
 
     async def _hand_over(self) -> None:
         await self._has_begun.wait()
@@ -238,8 +238,8 @@ class Node:
             raise
         finally:
             self._has_ended = True
-            for guest in self._guests:
-                guest.end()
+            for added in self._added_servers:
+                added.end()
             if self._replica is not None:
                 self._replica.dispatcher.end()
 
@@ -352,5 +352,5 @@ class Node:
         if self._is_stopping:  # the stop began during the load, so it would not drain a port that opened now
             driver.announce(is_stopping=True)
             return
-        for guest in self._guests:
-            guest.start(driver, nursery)
+        for added in self._added_servers:
+            added.start(driver, nursery)

@@ -408,10 +408,10 @@ _TOP: Final = (
 _PASSWORDS: Final = ("password", "next_password")
 _PEER_KEYS: Final = ("peer_key", "next_peer_key")
 _TABLES: Final = ("limits", "observe", "leader", "raft", "tls", "login")
-"""The tables of single keys."""
+"""The names of the plain tables, as opposed to the arrays `[[replica]]` and `[[user]]`."""
 _REPLICA: Final = tuple(each.name for each in dataclasses.fields(ReplicaConfig))
 _HOMES: Final = {"preferred": "leader"} | {each.name: "limits" for each in dataclasses.fields(LimitsConfig)}
-"""The tables of keys that are easily misplaced."""
+"""For each key that is easily misplaced, the table to which it belongs."""
 
 
 def _build(document: Mapping[str, Any], base: Path, value_of: Callable[[Secret], bytes]) -> Config:
@@ -435,7 +435,7 @@ def _build(document: Mapping[str, Any], base: Path, value_of: Callable[[Secret],
     values["replicas"] = tuple(_replica(table, ("replica", at), len(tables)) for at, table in enumerate(tables))
     values["limits"] = _limits(_table(document, "limits"))
     values["observe"] = _observe(_table(document, "observe"))
-    leader, stored = _leader(document, "leader"), _leader(document, "raft")  # its name in older files
+    leader, stored = _leader(document, "leader"), _leader(document, "raft")  # older files call the table `raft`
     return Config(**values, leader=leader if leader.preferred else stored)
 
 
@@ -618,7 +618,7 @@ def _value(text: str) -> Any:
 
 
 def nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
-    """Return what to say after an unknown name: the nearest known one, or else all of them."""
+    """Return the hint after an unknown name: the most similarly spelled known name, or else all known names."""
     known = list(known)
     found = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
     if found:

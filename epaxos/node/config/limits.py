@@ -13,8 +13,8 @@ from epaxos.errors import ConfigError
 from epaxos.node.config.toml_lines import KeyPath
 
 FRAME_BYTES_MAX: Final = 64 << 20
-"""The highest `frame_bytes`. Links accept that from every peer: it may have a higher limit, or relay the batch of a
-replica that has or once had one."""
+"""The highest `frame_bytes`. Links accept this size from every peer, since a peer may have a higher limit, or pass on
+the batch of a replica that had one."""
 FRAME_MARGIN_BYTES: Final = 128 << 10
 """The space in a frame besides its batch. The message around it, with its longest list of ids, takes less."""
 
@@ -99,8 +99,7 @@ def _limit(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
-    """Every limit of a replica. The metadata of each field has its unit, range, default and the effect of both
-    extremes."""
+    """Every limit of a replica. The metadata of each field has its unit, range, default and effects."""
 
     window: int = _limit(
         1024,
@@ -480,7 +479,7 @@ class LimitsConfig:
         return min(8 * self.batch_bytes, 32 * _MIB, queue_bytes)
 
     def memory_warning(self) -> str:
-        """Return a warning if `memory_bytes` seems to be in another unit. Files with such a value must still load."""
+        """Return a warning if `memory_bytes` seems to be in another unit. Older files must still load."""
         if not 0 < self.memory_bytes < 32 * _MIB:
             return ""
         return (
@@ -489,7 +488,7 @@ class LimitsConfig:
         )
 
     def reserve_warning(self) -> str:
-        """Return a warning if `reserve_bytes` is too small to protect the disk. Files with such a value must load."""
+        """Return a warning if `reserve_bytes` is too small to protect the disk. Older files must still load."""
         if self.reserve_bytes >= 16 * _MIB:
             return ""
         return (

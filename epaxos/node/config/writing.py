@@ -1,4 +1,4 @@
-"""Write a `cluster.toml` anew, after the members or the protocol have changed. Its comments and its layout stay."""
+"""Rewrites a `cluster.toml` after the members or the protocol have changed, keeping its comments and layout."""
 
 from collections.abc import Mapping, MutableSequence, Sequence
 from pathlib import Path

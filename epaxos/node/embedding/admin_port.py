@@ -25,7 +25,7 @@ from epaxos.node.config.reload import LiveConfig
 from epaxos.node.config.security import UserConfig
 from epaxos.node.driver import Driver
 from epaxos.node.ports import admin
-from epaxos.node.ports.busy_reply import doorman
+from epaxos.node.ports.busy_reply import replying_busy
 from epaxos.node.ports.open_files import room_for_clients
 from epaxos.node.replica import Replica
 from epaxos.node.security.users import Users, needs_admin, no_permission
@@ -88,7 +88,7 @@ async def serve_admin(live: LiveConfig, driver: Driver, listeners: Sequence[trio
         if takes_calls:
             port.bound(room_for_clients(config, driver.log))
 
-    with live.following(reload), doorman(driver, listeners) if takes_calls else nullcontext():
+    with live.following(reload), replying_busy(driver, listeners) if takes_calls else nullcontext():
         await trio.serve_listeners(port.serve, [Eager(each, port.room) for each in listeners])
 
 

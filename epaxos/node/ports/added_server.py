@@ -7,7 +7,7 @@ import trio
 from epaxos.node.driver import Driver
 
 
-class Guest:
+class AddedServer:
     """Runs a program's server in each incarnation, while a task of the program waits for it.
 
     The server is a task of the incarnation, so it keeps no socket or machine alive after a restart. But an error of the

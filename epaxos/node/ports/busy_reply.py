@@ -28,13 +28,13 @@ from epaxos.runtime.long_calls import IN_A_READ, LOOK_S
 ACCEPT_S: Final = 0.01
 ANSWER_S: Final = 1.0
 """The time that a new connection gets for its TLS handshake and its first command."""
-THREAD: Final = "epaxos-doorman"
+THREAD: Final = "epaxos-busy-reply"
 CONNECTIONS_MAX: Final = 64
 """The most connections that are answered at a time. Further connections wait in the port's queue."""
 
 
 @contextmanager
-def doorman(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
+def replying_busy(driver: Driver, listeners: Sequence[trio.SocketListener]) -> Iterator[None]:
     """Run a thread that answers new connections whenever a read has occupied the machine for `LOOK_S`."""
     machine = driver.hosted
     tls = driver.tls

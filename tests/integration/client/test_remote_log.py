@@ -54,7 +54,7 @@ class Sites:
 async def running(config: epaxos.Config, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sites]:
     ports = Ports(monkeypatch)
     monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
-    monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
+    monkeypatch.setattr(admin_port, "replying_busy", lambda *_: nullcontext())
     monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", ports.connect)
     async with open_cluster(replace(config, users=USERS), PlainLog) as cluster:
         set_world(cluster)

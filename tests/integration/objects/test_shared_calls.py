@@ -88,7 +88,7 @@ def opened(autojump_clock, make_config, monkeypatch):
         ports = Ports(monkeypatch)
         monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
         monkeypatch.setattr("epaxos.objects.handler.calls_in", calls_in)
-        monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
+        monkeypatch.setattr(admin_port, "replying_busy", lambda *_: nullcontext())
         monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", ports.connect)
         async with open_cluster(make_config(3), History) as cluster, trio.open_nursery() as nursery:
             set_world(cluster)

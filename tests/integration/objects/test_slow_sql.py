@@ -205,7 +205,7 @@ async def test_a_query_that_times_out_names_slow_ones_or_the_majority(
 ):
     ports, config = Ports(monkeypatch), make_config(3)
     monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", admin_port.serve_admin)
-    monkeypatch.setattr(admin_port, "doorman", lambda *_: nullcontext())
+    monkeypatch.setattr(admin_port, "replying_busy", lambda *_: nullcontext())
     monkeypatch.setitem(client.Client.__init__.__kwdefaults__, "connect", ports.connect)
     async with running(config, epaxos.SqliteMachine) as cluster:
         await cluster.stop("CA")

@@ -63,7 +63,7 @@ class Program:
     async def worker(self, cls):
         self.monkeypatch.setattr("epaxos.node.embedding.opening.serve_admin", serve_admin)
         self.monkeypatch.setattr(
-            "epaxos.node.embedding.admin_port.doorman", lambda *_: nullcontext()
+            "epaxos.node.embedding.admin_port.replying_busy", lambda *_: nullcontext()
         )  # it needs sockets
         self.monkeypatch.setattr(objects, "_ObjectClient", partial(objects._ObjectClient, connect=self.ports.connect))
         return await self.enter(epaxos.connect(cls, self.cluster.config, timeout_s=PATIENCE_S))

@@ -46,7 +46,7 @@ async def test_only_so_much_of_a_status_page_is_read(cluster_text, monkeypatch, 
     assert await status._why_closed(replica) == "loading"
 
 
-async def test_the_doorman_answers_more_callers_than_it_takes_at_a_time(monkeypatch):
+async def test_busy_reply_answers_more_callers_than_it_takes_at_a_time(monkeypatch):
     monkeypatch.setattr(busy_reply, "CONNECTIONS_MAX", 2)
     driver = SimpleNamespace(hosted=SimpleNamespace(reading_since_s=monotonic() - 60), tls=None)
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")

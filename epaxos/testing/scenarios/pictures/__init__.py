@@ -8,7 +8,7 @@ from typing import NamedTuple
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import parse, play
 from epaxos.testing.scenarios.pictures.graph import graph
-from epaxos.testing.scenarios.pictures.sequence import Timeline
+from epaxos.testing.scenarios.pictures.sequence import SequenceDiagram
 
 
 class Picture(NamedTuple):
@@ -20,7 +20,7 @@ class Picture(NamedTuple):
 
 def draw(text: str, origin: str) -> Picture:
     """Run the text of a scenario file, and draw it. Raises ScenarioError with `origin` and the line."""
-    timeline = Timeline()
+    timeline = SequenceDiagram()
     try:
         for _ in play(parse(text), timeline.act):
             pass

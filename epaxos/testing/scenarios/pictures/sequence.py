@@ -74,7 +74,7 @@ class _Seen(NamedTuple):
     sccs: int = 0
 
 
-class Timeline:
+class SequenceDiagram:
     """Runs the commands of a scenario, and keeps what they cause. Ids get their names late, so texts are made last."""
 
     def __init__(self) -> None:
