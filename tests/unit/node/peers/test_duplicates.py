@@ -1,4 +1,4 @@
-"""A stream and its copies give the same bytes, however they are cut, lost and interleaved."""
+"""A stream and its duplicates give the same bytes, however they are cut, lost and interleaved."""
 
 import itertools
 import socket
@@ -7,8 +7,16 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.errors import ProtocolError
-from epaxos.net.frames import COPY, Copy, Frame, FrameReader, decode_copy, encode_copy, with_checksum
-from epaxos.node.peers.duplicates import BUDGET_BYTES, Copier, Merger
+from epaxos.net.frames import (
+    DUPLICATE,
+    Duplicate,
+    Frame,
+    FrameReader,
+    decode_duplicate,
+    encode_duplicate,
+    with_checksum,
+)
+from epaxos.node.peers.duplicates import BUDGET_BYTES, Duplicator, Merger
 from epaxos.runtime import system
 
 STREAM = 7
@@ -25,14 +33,14 @@ def named_merger():
 def test_any_interleaving_gives_each_byte_once_and_in_order(writes, data):
     whole = b"".join(writes)
     offsets = itertools.accumulate(map(len, writes), initial=0)
-    copies = [Copy(STREAM, offset, write) for offset, write in zip(offsets, writes, strict=False)]
-    foreign = [Copy(STREAM + 1, copy.offset, b"foreign") for copy in copies]
+    duplicates = [Duplicate(STREAM, offset, write) for offset, write in zip(offsets, writes, strict=False)]
+    foreign = [Duplicate(STREAM + 1, duplicate.offset, b"foreign") for duplicate in duplicates]
     merger, read, at = named_merger(), b"", 0
     while at < len(whole):
-        for copy in data.draw(st.lists(st.sampled_from(copies + foreign), max_size=4)):
-            is_next = copy.stream == STREAM and copy.offset <= len(read)
-            read += merger.new_in_copy(copy)
-            assert not is_next or len(read) >= copy.offset + len(copy.data)
+        for duplicate in data.draw(st.lists(st.sampled_from(duplicates + foreign), max_size=4)):
+            is_next = duplicate.stream == STREAM and duplicate.offset <= len(read)
+            read += merger.new_in_duplicate(duplicate)
+            assert not is_next or len(read) >= duplicate.offset + len(duplicate.data)
         size = data.draw(st.integers(1, 12))
         read += merger.new_in_stream(whole[at : at + size])
         at = min(len(whole), at + size)
@@ -40,26 +48,26 @@ def test_any_interleaving_gives_each_byte_once_and_in_order(writes, data):
     assert read == whole
 
 
-def test_a_stream_takes_no_copy_before_its_first_ping():
-    assert not Merger().new_in_copy(Copy(0, 0, b"early"))
+def test_a_stream_takes_no_duplicate_before_its_first_ping():
+    assert not Merger().new_in_duplicate(Duplicate(0, 0, b"early"))
 
 
-def test_copies_need_a_pong_and_stay_within_its_budget():
-    copier = Copier()
-    assert copier.copy(0, b"early") is None
-    copier.on_pong(STREAM)
-    assert copier.copy(0, bytes(BUDGET_BYTES - 1)) is not None
-    assert copier.copy(BUDGET_BYTES, b"ab") is None
-    copier.on_pong(STREAM + 1)
-    assert copier.copy(9, b"ab") == Copy(STREAM, 9, b"ab")
+def test_duplicates_need_a_pong_and_stay_within_its_budget():
+    duplicator = Duplicator()
+    assert duplicator.duplicate(0, b"early") is None
+    duplicator.on_pong(STREAM)
+    assert duplicator.duplicate(0, bytes(BUDGET_BYTES - 1)) is not None
+    assert duplicator.duplicate(BUDGET_BYTES, b"ab") is None
+    duplicator.on_pong(STREAM + 1)
+    assert duplicator.duplicate(9, b"ab") == Duplicate(STREAM, 9, b"ab")
 
 
-def test_the_bytes_of_a_copy_are_pinned():
-    frame = encode_copy(copy := Copy(1, 2, b"abc"))
+def test_the_bytes_of_a_duplicate_are_pinned():
+    frame = encode_duplicate(duplicate := Duplicate(1, 2, b"abc"))
     assert frame.hex(" ", -6) == "160000000000 0a0100000000 000000020000 000000000061 6263"
-    assert [*map(decode_copy, FrameReader(64, checksums=True).feed(with_checksum(frame)))] == [copy]
-    with pytest.raises(ProtocolError, match="a copy of 3 bytes"):
-        decode_copy(Frame(b"", COPY + b"ab"))
+    assert [*map(decode_duplicate, FrameReader(64, checksums=True).feed(with_checksum(frame)))] == [duplicate]
+    with pytest.raises(ProtocolError, match="a duplicate of 3 bytes"):
+        decode_duplicate(Frame(b"", DUPLICATE + b"ab"))
 
 
 @pytest.mark.skipif(not system.IS_LINUX, reason="only Linux tells of losses")
