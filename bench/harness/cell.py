@@ -283,15 +283,6 @@ def lab_links(lab: Lab) -> dict[str, dict[str, int]]:
     return links_us
 
 
-async def load_sites(cluster: LocalCluster, shape: load.Shape, seed: str, progress: Progress) -> dict[str, Tally]:
-    """Load all sites at once. Return the outcomes of each site's commands.
-
-    Raises ClusterError if a replica ends.
-    """
-    plans = {site: load.draw(shape, site, seed) for site in cluster.spec.names}
-    return (await run_schedule(cluster, plans, shape, progress)).tallies
-
-
 async def fill(target: Target, placement: Placement, load_: CellLoad, progress: Progress) -> None:
     """Write the keys that a load will read, and wait for the replies. Raises as `run_schedule`."""
     plans, _ = load_.split(load_.schedule(list(placement.via), placement.weights))

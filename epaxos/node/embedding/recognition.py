@@ -1,10 +1,8 @@
-"""Recognises replicated classes, their methods and the models of pydantic, without importing either package."""
+"""Recognises replicated classes and the models of pydantic, without importing either package."""
 
 import sys
 from typing import Final
 
-ACCESS: Final = "__epaxos_access__"
-"""The attribute that `epaxos.reads` and `epaxos.writes` give a method."""
 OPTIONS: Final = "__epaxos_options__"
 """The attribute that `epaxos.Replicated` gives its subclasses."""
 
@@ -12,11 +10,6 @@ OPTIONS: Final = "__epaxos_options__"
 def is_replicated(kind: type) -> bool:
     """True for a subclass of `epaxos.Replicated`."""
     return any(OPTIONS in vars(base) for base in kind.__mro__)
-
-
-def is_marked(method: object) -> bool:
-    """True for a method with `epaxos.reads` or `epaxos.writes`."""
-    return bool(getattr(method, ACCESS, None))
 
 
 def is_model(kind: object) -> bool:

@@ -12,7 +12,8 @@ from tests.conftest import WITHIN_S
 
 PROGRAM = """
 import re, sys
-from epaxos import accel, cli
+from epaxos import cli
+from epaxos.runtime import accel
 
 def marked():
     regions = re.findall(r"(?ms)^(\\w+)-(\\w+) .*?^VmFlags: ([^\\n]*)", open("/proc/self/smaps").read())
