@@ -5,6 +5,9 @@
 `make check`, `make release-check` and `make night-check` call it. A part is a shell command; `part_of` in conftest.py
 sorts the tests. The tests that guard a change are not a part: `.ci/run` gives them all to `make test`, so that they
 are collected once.
+
+All checks together take too long, even for each release. Marks sort the tests, since a new file would be in no list of
+files. A choice by the files that a change touches would save little: seeds and integration tests touch nearly all.
 """
 
 import json

@@ -3,6 +3,11 @@
 A seed draws a cluster, its features and a few steps. Everything runs in one thread and in virtual time,
 `epaxos replica` included.
 
+A mistake with files, ports or exit codes loses data as surely as one in a protocol, and features fail where they meet.
+Calls of `Replica` on virtual disks would skip the choice of a replica, the files and the exit codes, and `recover`
+needs directories. With real processes, a seed would take minutes and could not be replayed. So the real command lines
+run, with their sockets and clocks replaced from outside: arguments for those would exist only for this test.
+
 | files | job |
 |---|---|
 | `hosts`, `directory_store`, `system`, `commands`, `objects` | the virtual machines, and their programs |
