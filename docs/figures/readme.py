@@ -34,12 +34,18 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     yield (
         f"Real processes sharing {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at"
         f" its best site. The load is {latency.rates[0]:.0f} commands/s:"
-        f" {latency.cells[0]['about']}."
+        f" {latency.cells[0]['about']}.{_caveat(results['latency'])}"
     )
     names = [name for name in WORDS if latency.cells[0]["kinds"]["writes"][name] is not None]
     title = " / ".join(WORDS[name] for name in names)
     rows = [[f"a {kind[:-1]}, {title}", *_latencies(latency, kind, *names)] for kind in ("writes", "reads")]
     yield Table(["five regions, ms", *map(name_of, _SYSTEMS)], rows, 1)
+
+
+def _caveat(latency: Result) -> str:
+    """Return a sentence if the figures were measured on a Python that this release refuses."""
+    python = tuple(map(int, latency["provenance"]["python"].split(".")[:2]))
+    return " An earlier release was measured." if python < (3, 14) else ""
 
 
 def chart(latency: Result) -> Chart:

@@ -5,6 +5,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from docs.figures.faults import RAFTS, ROLES, WAITS, worst_waits
+from docs.figures.parts import PARTS
 from docs.figures.tables import WORDS
 from epaxos.bench.report.conclusions import (
     Estimate,
@@ -140,7 +141,8 @@ def _further_losses(results: Mapping[str, Result], shown: set[Finding]) -> Itera
     for part, load, kind, _, _ in _duels(results):
         found = list(_duel(results[part], kind, load))
         if any(each.verdict == "slower" and each not in shown for each in found):
-            yield f"`{part}`: {kind}, {load}", _SECTIONS[part], found
+            time = "real" if PARTS[part].is_real else "virtual"
+            yield f"In {time} time: {kind}, {load}", _SECTIONS[part], found
 
 
 def _duel(result: Result, kind: str, load: str = "") -> Iterator[Finding]:
@@ -204,7 +206,7 @@ def _worst_site(results: Mapping[str, Result]) -> tuple[str, str, Iterator[Findi
     known = [each for each in medians_us if min(each[:2]) > 10_000]
     us, raft_us, where, part = max(known, key=lambda each: each[0] / each[1])
     found = of_runs(f"median of {us / 1000:.0f} ms against {raft_us / 1000:.0f}", [us], [raft_us])
-    return f"The worst site where Raft does not win the load: {where}", _SECTIONS[part], iter([found])
+    return f"Raft's largest lead at one site, without a lead overall: {where}", _SECTIONS[part], iter([found])
 
 
 def _longest_waits(result: Result, load: str, role: str) -> Iterator[Finding]:
