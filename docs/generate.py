@@ -17,7 +17,7 @@ from epaxos.runtime.terminal.console import Commands
 
 # ---------------------------------------------------------------------------------------------------------- the pages
 
-_GENERATED: Final = "<!-- Written by `make docs` from the code; a test holds it to that. Edit the code instead. -->\n"
+_GENERATED: Final = "<!-- Written by `make docs`. Edit the code instead. -->\n"
 _LONG_WORDS: Final = 8
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _PICTURES: Final = "docs/explanation/pictures.md"
@@ -31,11 +31,9 @@ def config_page() -> str:
     lines = [
         "# cluster.toml\n",
         _GENERATED,
-        "One file describes the cluster, and is the same on every machine. Each replica is started with its name. The",
-        "command line can override any key: `--set limits.window=512`, `--set replica.CA.client=127.0.0.1:6379`.",
-        "`epaxos config check FILE` validates a file.\n",
-        "An unknown key and a value out of range are errors, with the line and what is allowed.",
-        "`epaxos config explain limits.window` prints all about a key, also what happens at both ends of its range.\n",
+        "One file describes the cluster, and is the same on every host. The command line can override any key, as in",
+        "`--set replica.CA.client=127.0.0.1:6379`. `epaxos config check FILE` finds unknown keys and wrong values.",
+        "`epaxos config explain limits.window` also says what happens at both ends of a range.\n",
     ]
     groups: dict[str, list[KeyDoc]] = {}
     for doc in key_docs():
@@ -62,8 +60,8 @@ _TABLES: Final = {
 
 def _key(doc: KeyDoc) -> str:
     """Return the section of one key."""
-    default = f"Default: {doc.default}." if doc.default else "Required."
-    return f"### `{doc.key}`\n\n{doc.about[0].upper()}{doc.about[1:]}.\n\nAllowed: {_allowed(doc)}. {default}\n"
+    default = {"": " Required.", "none": ""}.get(doc.default, f" Default: {doc.default}.")
+    return f"### `{doc.key}`\n\n{doc.about[0].upper()}{doc.about[1:]}.\n\nAllowed: {_allowed(doc)}.{default}\n"
 
 
 def _allowed(doc: KeyDoc) -> str:
@@ -168,11 +166,10 @@ def redis_page() -> str:
     lines = [
         "# Commands for Redis clients\n",
         _GENERATED,
-        "Types of reply, error texts and argument checks are those of Redis, in RESP2, RESP3 and inline;",
-        "[redis-differences.md](redis-differences.md) lists what differs. Commands that touch keys are replicated, and",
-        "take effect in one order for each key at all replicas. The client's replica answers the others locally. A",
-        "watched key is written when the watch begins and when it ends: the watch is replicated state.\n",
-        "The commands are listed by what they touch. `COMMAND DOCS` says what each does.\n",
+        "Replies are those of Redis, in RESP2, RESP3 and inline, with [some differences](redis-differences.md).",
+        "`COMMAND DOCS` says what each command does. The lists below say what it touches. A command that touches keys",
+        "is replicated, and the client's replica answers the others locally. A watch is replicated state, so its",
+        "beginning and its end write the watched key.\n",
     ]
     groups: dict[str, dict[str, list[str]]] = {}
     for spec in TABLE.values():
@@ -180,8 +177,7 @@ def redis_page() -> str:
         groups.setdefault(spec.group, {}).setdefault(spec.footprint, []).append(f"`{spec.name.upper()}`{below}")
     for group, footprints in groups.items():
         title = "Pub/sub" if group == "pubsub" else group.capitalize().replace("-", " ")
-        lines += [f"## {title}\n", "| touches | commands |", "|---|---|"]
-        lines += [*(f"| {footprint} | {', '.join(names)} |" for footprint, names in footprints.items()), ""]
+        lines += [f"## {title}\n", *(f"- {touches}: {', '.join(names)}" for touches, names in footprints.items()), ""]
     return "\n".join(lines)
 
 

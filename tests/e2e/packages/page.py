@@ -1,6 +1,7 @@
 """The programs, and the page docs/reference/packages.md that says what a run of them found."""
 
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -22,11 +23,9 @@ _HEAD: Final = """\
 
 <!-- Written by `python -m tests.e2e.packages --write` from the programs. Edit those instead. -->
 
-Each package runs unchanged, with the address of a replica in place of that of a Redis server. Each program uses two
-or three replicas at different sites. All of them run in the night check, BullMQ against replicas of 512 MiB.
+Each package runs unchanged, with the address of a replica in place of a Redis server's. Its link leads to a program
+that the night check runs against two or three sites, for BullMQ with replicas of 512 MiB.
 
-| package, with a link to its program | use | result |
-|---|---|---|
 """
 
 _TAIL: Final = """
@@ -78,15 +77,18 @@ def _pinned() -> dict[str, tuple[str, str]]:
 
 def page(results: Mapping[str, str]) -> str:
     """Return the page for these results, by the names of the packages."""
-    rows = (
-        f"| [{each.package}](../../{each.path.relative_to(_ROOT)}) {each.version} "
-        f"| {each.path.name.partition('_')[0]} | {results.get(each.package, 'not run')} |\n"
-        for each in programs()
-    )
+    uses: dict[str, list[str]] = {}
+    for each in programs():
+        result = results.get(each.package, "not run")
+        link = f"[{each.package}](../../{each.path.relative_to(_ROOT)}) {each.version}"
+        uses.setdefault(each.path.name.partition("_")[0], []).append(
+            link if result == WORKS else f"{link} **{result}**"
+        )
+    rows = (f"- {use}:\n  {',\n  '.join(links)}\n" for use, links in uses.items())
     return "".join((_HEAD, *rows, _TAIL))
 
 
 def results(text: str) -> dict[str, str]:
-    """Return the results that a page shows, by the names of the packages."""
-    rows = (line.strip("| ").split(" | ") for line in text.removeprefix(_HEAD).removesuffix(_TAIL).splitlines())
-    return {row[0][1:].partition("]")[0]: row[-1] for row in rows}
+    """Return the results that a page shows, by the names of the packages. Only a failure has words there."""
+    rows = re.findall(r"(?m)^  \[(.+?)\]\(\S+\) \S+?(?: \*\*(.*)\*\*)?,?$", text.removesuffix(_TAIL))
+    return {package: failure or WORKS for package, failure in rows}

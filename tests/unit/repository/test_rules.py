@@ -67,5 +67,5 @@ def test_each_rule_names_an_invariant_that_seeds_check() -> None:
     assert len(rules) == RULES.count("\n- **") > 0
     for id_, notes in rules:
         checked_by = notes.split("; ")[0 if id_.startswith("I") else 1]
-        named = set(checked_by.split(", ")) - {"the model"}
+        named = set(checked_by.split(", "))
         assert named and named <= names, id_
