@@ -116,7 +116,6 @@ def fresh(count: int) -> str:
 
 CHANGE: Final = Level(
     parts={
-        # The longest part starts first.
         "python-3.15": ".ci/install uncompiled && export EPAXOS_PURE=1 PATH=$PWD/.venv/uncompiled/bin:$PATH && "
         f"python -m pytest -q --part quick {PROGRAMS} && "
         "python -m pytest -q tests/unit/kv/test_lazy_imports.py tests/e2e/test_lazy_imports.py",

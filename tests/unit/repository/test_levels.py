@@ -116,6 +116,12 @@ def test_a_tick_of_the_watchdog_finds_no_closed_wakeup_file_at_the_end_of_trio(m
     assert errors == []
 
 
+def test_ci_runs_each_part_of_its_level_once(repository):
+    script = (repository / ".ci" / "run").read_text(encoding="utf-8")
+    named = re.findall(r'(?:levels change |make check PARTS=")([^">]+)', script)
+    assert sorted(" ".join(named).split()) == sorted(levels.CHANGE.parts)
+
+
 def test_parts_go_on_after_a_failure_and_the_summary_names_it(monkeypatch, capsys):
     parts = {"bad": "echo FAILED test_x; exit 3", "good": f'test "${levels.VARIABLE}" = toy'}
     monkeypatch.setitem(levels.LEVELS, "toy", levels.Level(parts, skips={}))
