@@ -16,14 +16,19 @@ from tests.compat.releases import HERE, RELEASES, extract
 READS = {spec.op for spec in TABLE.values() if "readonly" in spec.flags}
 
 ARCHIVES = sorted((HERE / "data").glob("*.tar.xz"))
+WITH_BACKUPS = [each for each in ARCHIVES if not each.name.startswith("0.1.0")]
 OBJECTS = sorted((HERE / "data" / "objects").glob("*.tar.xz"))
 MALLS = sorted((HERE / "data" / "mall").glob("*.tar.xz"))
 TILLS = sorted((HERE / "data" / "till").glob("*.tar.xz"))
 
 
+def version_of(archive: Path) -> str:
+    return archive.name.removesuffix(".tar.xz").partition("-")[0]
+
+
 @pytest.mark.quick
 def test_every_release_has_directories() -> None:
-    versions = {archive.name.partition("-")[0] for archive in ARCHIVES}
+    versions = {version_of(archive) for archive in ARCHIVES}
     assert versions == {release.version for release in RELEASES}
 
 
@@ -38,11 +43,21 @@ class Written(NamedTuple):
 
 
 def mark_of(archive: Path) -> pytest.MarkDecorator:
-    """Every change opens the EPaxos directories of each release, and all directories of the last release."""
+    """Every change opens the EPaxos directories of the first release, and all directories of the last one."""
     version, protocol, _ = archive.name.split("-")
-    if protocol == "epaxos":
+    if protocol == "epaxos" and version in (RELEASES[0].version, RELEASES[-1].version):
         return pytest.mark.quick
     return pytest.mark.thorough if version == RELEASES[-1].version else pytest.mark.slow
+
+
+def first_and_last(archives: list[Path], mark: pytest.MarkDecorator) -> list[Any]:
+    """Every change checks the archives of the first and of the last release among these."""
+    versions = [each.version for each in RELEASES if each.version in map(version_of, archives)]
+    ends = (versions[0], versions[-1])
+    return [
+        pytest.param(path, id=path.name, marks=mark if version_of(path) in ends else pytest.mark.slow)
+        for path in archives
+    ]
 
 
 @pytest.fixture(
@@ -81,7 +96,7 @@ async def test_directories_of_a_release_open_whole(written: Written) -> None:
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("path", [each for each in ARCHIVES if not each.name.startswith("0.1.0")], ids=lambda p: p.name)
+@pytest.mark.parametrize("path", first_and_last(WITH_BACKUPS, pytest.mark.thorough))
 async def test_a_backup_of_a_release_is_restored_whole(path: Path, tmp_path: Path) -> None:
     folder, protocol, machine, known = unpack(path, tmp_path)
     kind, name = program.USERS[machine], program.NAMES[0]
@@ -109,9 +124,8 @@ async def test_a_replicated_object_of_a_release_opens_whole(path: Path, tmp_path
         assert (await handles[1].everything())["orders"]["saved:plain"].status is objects.Status.PAID
 
 
-@pytest.mark.quick
 @pytest.mark.trio
-@pytest.mark.parametrize("path", MALLS, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", first_and_last(MALLS, pytest.mark.quick))
 async def test_parts_times_random_numbers_and_outcomes_are_those_of_the_release(path: Path, tmp_path: Path) -> None:
     with tarfile.open(path) as archive:
         extract(archive, tmp_path)
@@ -124,9 +138,8 @@ async def test_parts_times_random_numbers_and_outcomes_are_those_of_the_release(
         assert [await handles[1].locks.holder(name) for name in ("saved", "logged")] == ["ann", "ann"]
 
 
-@pytest.mark.quick
 @pytest.mark.trio
-@pytest.mark.parametrize("path", MALLS, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", first_and_last(MALLS, pytest.mark.quick))
 async def test_a_migrated_object_of_a_release_gets_only_the_migrations_that_it_lacks(path, tmp_path):
     def add_a_lot(state):
         state["lots"]["added"] = [len(state["lots"])]
@@ -146,9 +159,8 @@ async def test_a_migrated_object_of_a_release_gets_only_the_migrations_that_it_l
             assert await handle.lots() == (["added", "also logged", "also saved", "logged", "saved"], [lots])
 
 
-@pytest.mark.quick
 @pytest.mark.trio
-@pytest.mark.parametrize("path", TILLS, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", first_and_last(TILLS, pytest.mark.quick))
 async def test_each_call_of_a_release_keeps_the_version_of_its_method(path: Path, tmp_path: Path) -> None:
     with tarfile.open(path) as archive:
         extract(archive, tmp_path)

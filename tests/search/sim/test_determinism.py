@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -22,10 +23,10 @@ for result in run_seeds(map(int, sys.argv[1:])):
 """
 
 
-def traces_elsewhere(**environment: str) -> list[str]:
-    """The trace hashes of `SEEDS` in a process of its own."""
+def traces_elsewhere(seeds: Sequence[int] = SEEDS, **environment: str) -> list[str]:
+    """The trace hashes of the seeds in a process of its own."""
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, *map(str, SEEDS)],
+        [sys.executable, "-c", PROGRAM, *map(str, seeds)],
         env=os.environ | environment,
         cwd=ROOT,
         capture_output=True,
@@ -50,9 +51,14 @@ def test_equal_under_every_hash_seed(traces_here: list[str], hash_seed: str) -> 
     assert traces_elsewhere(PYTHONHASHSEED=hash_seed) == traces_here
 
 
-@pytest.mark.thorough
 def test_equal_in_pure_and_compiled_builds(traces_here: list[str]) -> None:
     assert traces_elsewhere(EPAXOS_PURE="1") == traces_here
+
+
+@pytest.mark.thorough
+def test_a_seed_of_epaxos_is_equal_in_pure_and_compiled_builds() -> None:
+    seeds = [MIX.index(Setting("epaxos", 3))]
+    assert traces_elsewhere(seeds, EPAXOS_PURE="1") == [result.trace_hash for result in run_seeds(seeds)]
 
 
 def test_reading_along_changes_nothing() -> None:

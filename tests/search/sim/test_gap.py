@@ -10,6 +10,7 @@ from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.engine.batching import gap
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.sim.processors import Cost, Processors
+from tests.support.cases import slow_except
 
 MATRIX = topology.load("gryff5")
 COST = Cost(turn_us=200, message_us=350, processors=2)
@@ -39,16 +40,14 @@ def latency_us(protocol, rate_per_s, seconds, *, cost=None, conditions=None, see
     return mean(medians_us), sorted(each.took_us for each in asked)[len(asked) * 99 // 100]
 
 
-@pytest.mark.parametrize(
-    "protocol", [pytest.param(name, marks=[pytest.mark.slow] * (name not in ("epaxos", "raft"))) for name in PROTOCOLS]
-)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos"))
 def test_the_gap_between_batches_lowers_the_latency_of_cpu_bound_replicas(protocol, monkeypatch):
     with_us, _ = latency_us(protocol, 150, 2, cost=COST)
     monkeypatch.setattr(gap, "GAP_MAX_US", 0)
     assert with_us < 0.95 * latency_us(protocol, 150, 2, cost=COST)[0]
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 def test_the_gap_between_batches_does_not_slow_a_light_load(protocol, monkeypatch):
     median_us, p99_us = latency_us(protocol, 20, 4)
     monkeypatch.setattr(gap, "GAP_MAX_US", 0)

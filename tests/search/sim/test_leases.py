@@ -25,6 +25,7 @@ from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.topology import load
 from tests.search.sim.leases import CONNECTION, A, B, C, Leased, table
+from tests.support.cases import slow_except
 
 BOTH = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
 PEXPIRE, PTTL = 0x61, 0x66
@@ -502,7 +503,7 @@ def test_leases_across_continents_make_reads_local_and_leave_unleased_writes_as_
     assert after[1] < 1.05 * before[1] and before[2] < after[2] < 2.5 * before[2]
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 def test_simulator_seeds_with_leases_have_no_violation(protocol: str) -> None:
     for seed in (0, 1):
         assert run_seed(seed, protocol=protocol, n=3, play=LOADS["leases"]()).violations == ()

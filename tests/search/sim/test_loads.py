@@ -1,5 +1,7 @@
 """The loads that the mix of seeds lacks, once under each protocol. The release check runs more of them."""
 
+import itertools
+
 import pytest
 
 from epaxos.protocols.registry import PROTOCOLS
@@ -7,8 +9,17 @@ from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.seeds import run_seed
 
 
-@pytest.mark.parametrize("load", [load for load in LOADS if load not in LOAD_MIX])
-@pytest.mark.parametrize(("seed", "protocol"), list(enumerate(PROTOCOLS)))
+def cases():
+    """Every change runs each load under EPaxos, and under one of the other protocols."""
+    others = itertools.cycle(name for name in PROTOCOLS if name != "epaxos")
+    for load in LOADS:
+        if load not in LOAD_MIX:
+            kept = ("epaxos", next(others))
+            for seed, protocol in enumerate(PROTOCOLS):
+                yield pytest.param(load, seed, protocol, marks=() if protocol in kept else pytest.mark.slow)
+
+
+@pytest.mark.parametrize(("load", "seed", "protocol"), list(cases()))
 def test_a_seed_of_the_load_has_no_violation(load, seed, protocol):
     result = run_seed(seed, protocol=protocol, n=3, play=LOADS[load]())
     assert result.violations == () and result.outcomes["done"]

@@ -11,6 +11,7 @@ from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.outcomes import result_of
 from epaxos.objects.schema import schema_of
 from epaxos.testing.checkers.objects import record
+from tests.support.cases import slow_except
 from tests.unit.objects.random_values import CONVERTERS, random_key, random_types, random_value, shown
 
 CALLS = 40
@@ -67,7 +68,7 @@ def command(cls, name, args):
     return record(cls, lambda handle, _: getattr(handle, name)(*args), 0, 1)[0].command
 
 
-@pytest.mark.parametrize("first_seed", range(0, 100, 25))
+@pytest.mark.parametrize("first_seed", slow_except(range(0, 100, 25), 0))
 def test_snapshots_and_restarts_change_nothing(first_seed):
     for seed in range(first_seed, first_seed + 25):
         rng = Random(seed)
