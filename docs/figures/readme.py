@@ -45,7 +45,7 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
 def _caveat(latency: Result) -> str:
     """Return a sentence if the figures were measured on a Python that this release refuses."""
     python = tuple(map(int, latency["provenance"]["python"].split(".")[:2]))
-    return " An earlier release was measured." if python < (3, 14) else ""
+    return " These figures are from an earlier release." if python < (3, 14) else ""
 
 
 def chart(latency: Result) -> Chart:
