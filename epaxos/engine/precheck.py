@@ -15,7 +15,7 @@ from epaxos.engine.apply.applier import Applier
 from epaxos.engine.apply.session_expiry import SessionExpiry
 from epaxos.engine.apply.stale_reads import StaleReads
 from epaxos.engine.batching.admission import Admission
-from epaxos.engine.batching.pressure import Demand, MemoryPressure
+from epaxos.engine.batching.memory.pressure import Demand, MemoryPressure
 from epaxos.engine.epochs.configuration import NO_MEMBER
 from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.output import Output

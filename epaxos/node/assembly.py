@@ -14,7 +14,7 @@ from typing import Any, cast
 import trio
 
 from epaxos.engine.apply.releases import RELEASES
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.core import Engine
 from epaxos.engine.epochs.configuration import Configuration

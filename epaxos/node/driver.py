@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.engine.snapshot.requests import AskCheckpoint
 from epaxos.engine.submission import Backlog, Cancel, Change, Submit, Synced, Version, Waiter
 from epaxos.engine.turn import Input, Turn

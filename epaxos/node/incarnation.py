@@ -14,7 +14,7 @@ from pathlib import Path
 
 import trio
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.engine.space import advice
 from epaxos.errors import MachineError, StateFetched, StorageError
 from epaxos.ids import MemberId

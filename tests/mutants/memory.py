@@ -14,22 +14,23 @@ from tests.unit.kv import test_allowance as kv, test_whole_transactions as trans
 
 _MIB: Final = 1 << 20
 _BATCHING: Final = "engine.batching."
+_MEMORY: Final = "engine.batching.memory."
 _ROWS: Final = {
     # -- the free memory
     "peers-do-not-count": (
-        (_BATCHING + "gauge", "min(least_bytes, max(0, peer_bytes - lost_bytes))", "least_bytes"),
+        (_MEMORY + "gauge", "min(least_bytes, max(0, peer_bytes - lost_bytes))", "least_bytes"),
         engine.test_admission_judges_by_the_poorest_voter,
     ),
     "peers-lose-nothing": (
-        (_BATCHING + "gauge", "peer_bytes - lost_bytes", "peer_bytes"),
+        (_MEMORY + "gauge", "peer_bytes - lost_bytes", "peer_bytes"),
         engine.test_a_peer_is_taken_to_lose_what_this_replica_has_just_lost,
     ),
     "peers-lose-for-ever": (
-        (_BATCHING + "gauge", "self._peers |= self._silent", "pass"),
+        (_MEMORY + "gauge", "self._peers |= self._silent", "pass"),
         engine.test_a_peer_is_taken_to_lose_what_this_replica_has_just_lost,
     ),
     "growth-asks-for-nothing": (
-        (_BATCHING + "gauge", "self.ask(self._taken_bytes)", "pass"),
+        (_MEMORY + "gauge", "self.ask(self._taken_bytes)", "pass"),
         engine.test_only_much_growth_asks_for_a_measurement,
         *(20 * _MIB, True),
     ),
@@ -52,25 +53,25 @@ _ROWS: Final = {
         *(PyKv, "zadd k"),
     ),
     "no-room-for-other-voters": (
-        (_BATCHING + "headroom", "self._unseen_bytes(slice_, added_bytes)", "0"),
+        (_MEMORY + "headroom", "self._unseen_bytes(slice_, added_bytes)", "0"),
         engine.test_admission_judges_by_the_poorest_voter,
     ),
     "one-unseen-write-of-each-voter": (
-        (_BATCHING + "headroom", "2 * (self.voters - 1) * added_bytes", "(self.voters - 1) * added_bytes"),
+        (_MEMORY + "headroom", "2 * (self.voters - 1) * added_bytes", "(self.voters - 1) * added_bytes"),
         engine.test_admission_leaves_room_for_two_unseen_writes_of_each_other_voter,
         *(4, False),
     ),
     "small-writes-are-free": (
-        (_BATCHING + "headroom", " - self._in_flight.small_bytes", ""),
+        (_MEMORY + "headroom", " - self._in_flight.small_bytes", ""),
         engine.test_small_writes_in_flight_fit_in_half_a_share,
         4096,
     ),
     "a-barrier-waits-for-small-writes": (
-        (_BATCHING + "headroom", " and slice_.connection_id != 0", ""),
+        (_MEMORY + "headroom", " and slice_.connection_id != 0", ""),
         engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
     ),
     "a-read-waits-for-small-writes": (
-        (_BATCHING + "headroom", "!= 0 and not keys_read(slice_.packed)", "!= 0"),
+        (_MEMORY + "headroom", "!= 0 and not keys_read(slice_.packed)", "!= 0"),
         engine.test_small_writes_in_flight_hold_up_no_read_and_no_barrier,
     ),
     "a-read-overtakes-a-small-write": (
@@ -78,39 +79,39 @@ _ROWS: Final = {
         engine.test_a_read_does_not_overtake_its_connection_s_write_that_waits_for_room,
     ),
     "halves-are-free": (
-        (_BATCHING + "headroom", "if self.lacks_room(slice_):", "if False:"),
+        (_MEMORY + "headroom", "if self.lacks_room(slice_):", "if False:"),
         engine.test_the_small_parts_of_one_pipeline_fit_in_the_same_room,
     ),
     "new-elements-are-feared": (
-        (_BATCHING + "headroom", "not self._queue.context.may_need_more(slice_.packed)", "False"),
+        (_MEMORY + "headroom", "not self._queue.context.may_need_more(slice_.packed)", "False"),
         engine.test_a_pipeline_waits_for_its_large_write_only_if_it_may_need_as_much,
         *("hset k{} field value", 0),
     ),
     "queued-writes-pass-the-limit": (
-        (_BATCHING + "headroom", "return self._reject(slice_, refusal, mask)", "return None"),
+        (_MEMORY + "headroom", "return self._reject(slice_, refusal, mask)", "return None"),
         engine.test_small_writes_that_wait_are_refused_once_a_replica_is_full,
     ),
     "refused-by-an-old-number": (
-        (_BATCHING + "headroom", "slice_.order > self._measured_order", "False"),
+        (_MEMORY + "headroom", "slice_.order > self._measured_order", "False"),
         engine.test_a_command_is_refused_only_by_a_measurement_that_follows_it,
     ),
     "local-reads-each-fit": (
-        (_BATCHING + "headroom", "self.gauge.take(added_bytes)", "pass"),
+        (_MEMORY + "headroom", "self.gauge.take(added_bytes)", "pass"),
         engine.test_the_local_reads_of_one_turn_fit_together,
     ),
     # -- scripts
     "no-allowance": (
-        (_BATCHING + "headroom", "return batch.allowing(allowance)", "return batch"),
+        (_MEMORY + "headroom", "return batch.allowing(allowance)", "return batch"),
         engine.test_at_version_12_one_batch_of_scripts_carries_the_room_of_the_poorest_voter,
         *(100 * _MIB, 64 * _MIB),
     ),
     "endless-first-tries": (
-        (_BATCHING + "headroom", "sum(self._reserved.values()) >=", "0 >="),
+        (_MEMORY + "headroom", "sum(self._reserved.values()) >=", "0 >="),
         engine.test_the_allowances_of_all_voters_fit_together,
         81,
     ),
     "one-script-takes-all-room": (
-        (_BATCHING + "headroom", "Allowance.within(room_bytes // 2,", "Allowance.within(room_bytes,"),
+        (_MEMORY + "headroom", "Allowance.within(room_bytes // 2,", "Allowance.within(room_bytes,"),
         engine.test_the_allowances_of_all_voters_fit_together,
         321,
     ),
@@ -119,20 +120,20 @@ _ROWS: Final = {
         engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
     "many-retried-batches": (
-        (_BATCHING + "retries", "any(self._in_flight.open[RETRIED:]) or ", ""),
+        (_MEMORY + "second_tries", "any(self._in_flight.open[RETRIED:]) or ", ""),
         engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
     "a-retry-waits-for-no-first-try": (
-        (_BATCHING + "retries", "if not batches[name].read]", "if False]"),
+        (_MEMORY + "second_tries", "if not batches[name].read]", "if False]"),
         engine.test_a_burst_of_endless_scripts_shares_one_retried_batch,
     ),
     "a-retry-waits-for-one-round": (
-        (_BATCHING + "retries", " and waiting < self._waiting + BURST_COMMANDS", ""),
+        (_MEMORY + "second_tries", " and waiting < self._waiting + BURST_COMMANDS", ""),
         engine.test_a_retried_batch_waits_for_a_few_rounds_of_a_burst,
         *(5, 4),
     ),
     "a-retry-waits-for-ever": (
-        (_BATCHING + "retries", "self._rounds < ROUNDS_MAX and ", ""),
+        (_MEMORY + "second_tries", "self._rounds < ROUNDS_MAX and ", ""),
         engine.test_a_retried_batch_waits_for_a_few_rounds_of_a_burst,
         *(5, 4),
     ),
@@ -145,7 +146,7 @@ _ROWS: Final = {
         engine.test_later_reads_do_not_take_the_memory_for_which_postponed_commands_wait,
     ),
     "a-write-overtakes-a-reading-script": (
-        (_BATCHING + "headroom", "also_whole=True", "also_whole=False"),
+        (_MEMORY + "headroom", "also_whole=True", "also_whole=False"),
         engine.test_a_write_does_not_overtake_a_postponed_read_of_the_whole_state,
     ),
     "a-postponed-command-uses-its-number": (
@@ -217,7 +218,7 @@ _ROWS: Final = {
         PyKv,
     ),
     "waste-stays-in-the-log": (
-        (_BATCHING + "pressure", "needs_us.append(self._first_waste_us)", "pass"),
+        (_MEMORY + "pressure", "needs_us.append(self._first_waste_us)", "pass"),
         engine.test_an_endless_script_asks_for_a_checkpoint_so_that_no_restart_runs_it,
     ),
     # -- snapshots
@@ -232,19 +233,19 @@ _ROWS: Final = {
         PyKv,
     ),
     "no-snapshot-gives-way": (
-        (_BATCHING + "pressure", "needed_bytes > self._gauge.own_bytes", "False"),
+        (_MEMORY + "pressure", "needed_bytes > self._gauge.own_bytes", "False"),
         engine.test_a_snapshot_that_has_given_way_is_awaited_and_taken_again,
     ),
     "copies-each-fit": (
-        (_BATCHING + "pressure", "self._gauge.take(size_bytes)", "pass"),
+        (_MEMORY + "pressure", "self._gauge.take(size_bytes)", "pass"),
         engine.test_the_copies_of_one_turn_fit_together,
     ),
     "no-second-snapshot": (
-        (_BATCHING + "pressure", "needs_us.append(self._gave_way_us)", "pass"),
+        (_MEMORY + "pressure", "needs_us.append(self._gave_way_us)", "pass"),
         engine.test_a_snapshot_that_has_given_way_is_awaited_and_taken_again,
     ),
     "a-pop-ends-each-snapshot": (
-        (_BATCHING + "pressure", "32 if are_writes_over else 4", "4"),
+        (_MEMORY + "pressure", "32 if are_writes_over else 4", "4"),
         engine.test_a_pop_does_not_end_the_snapshot_that_a_replica_awaits,
     ),
     "writes-end-each-snapshot": (
@@ -253,23 +254,23 @@ _ROWS: Final = {
     ),
     # -- the protocol's keys
     "keys-ask-for-no-checkpoint": (
-        (_BATCHING + "pressure", "self._outgrown_us = self._now_us()", "pass"),
+        (_MEMORY + "pressure", "self._outgrown_us = self._now_us()", "pass"),
         engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
     ),
     "a-refusal-waits-for-the-pause": (
-        (_BATCHING + "pressure", " or has_too_many_keys > self._has_too_many_keys", ""),
+        (_MEMORY + "pressure", " or has_too_many_keys > self._has_too_many_keys", ""),
         engine.test_a_refusal_of_names_waits_for_no_earlier_pause,
     ),
     "keys-are-not-swept": (
-        (_BATCHING + "pressure", "protocol.forget_keys(SWEPT_KEYS)", "keys"),
+        (_MEMORY + "pressure", "protocol.forget_keys(SWEPT_KEYS)", "keys"),
         engine.test_names_of_missing_keys_ask_for_a_checkpoint_and_are_forgotten,
     ),
     "reads-add-keys-for-ever": (
-        (_BATCHING + "pressure", "return not self._has_too_many_keys\n", "return True\n"),
+        (_MEMORY + "pressure", "return not self._has_too_many_keys\n", "return True\n"),
         engine.test_names_are_refused_while_no_snapshot_frees_them,
     ),
     "deletes-add-keys-for-ever": (
-        (_BATCHING + "pressure", "self._keys_bytes <= self._gauge.reported_bytes", "True"),
+        (_MEMORY + "pressure", "self._keys_bytes <= self._gauge.reported_bytes", "True"),
         engine.test_names_are_refused_while_no_snapshot_frees_them,
     ),
     # -- the pause, and the marks of the disk
@@ -310,7 +311,7 @@ _ROWS: Final = {
         disk.test_a_state_that_has_shrunk_waits_for_no_long_pause,
     ),
     "scripts-pass-for-a-flush": (
-        (_BATCHING + "pressure", " and ops[0] in self._harmless", ""),
+        (_MEMORY + "pressure", " and ops[0] in self._harmless", ""),
         engine.test_only_a_bare_flush_passes_the_mark_of_deletes,
     ),
     "one-mark-for-all": (

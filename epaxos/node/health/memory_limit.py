@@ -1,8 +1,8 @@
 """Measures the process against the replica's memory limit, and derives the memory pressure.
 
 The driver calls `MemoryLimit.look` before each turn, and passes changes to the engine and the peers.
-`engine/batching/pressure.py` decides which commands are then refused. Since the call is on the hot path, measurements
-are rate-limited.
+`engine/batching/memory/pressure.py` decides which commands are then refused. Since the call is on the hot path,
+measurements are rate-limited.
 
 A replica with full memory stops the writes of all sites. So it first frees what is not replicated state: it drops
 cached scripts, and then closes the connections with the largest buffers, such as a subscriber that has stopped reading.
@@ -12,9 +12,9 @@ import time
 from contextlib import suppress
 from typing import Final, Protocol as Interface
 
-from epaxos.engine.batching.gauge import PRECISION_BITS, FreeMemory
-from epaxos.engine.batching.headroom import ROOM_SHARE
-from epaxos.engine.batching.pressure import MemoryFull, Pressure
+from epaxos.engine.batching.memory.gauge import PRECISION_BITS, FreeMemory
+from epaxos.engine.batching.memory.headroom import ROOM_SHARE
+from epaxos.engine.batching.memory.pressure import MemoryFull, Pressure
 from epaxos.engine.core import Engine
 from epaxos.ids import PeerId
 from epaxos.machines.interface import MEASURED_BYTES

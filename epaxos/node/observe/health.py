@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations, permutations
 from typing import Any, Final, NamedTuple
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.quorums import quorums
 
 NO_QUORUM: Final = "no quorum: it serves no command but stale reads until it connects to more peers"

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, TypedDict
 
 import trio
 
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.submission import PeerEpoch
 from epaxos.ids import PeerId, ReplicaId

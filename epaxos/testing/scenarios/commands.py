@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from epaxos.command import MAX_ENTRIES, READ, Command
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.engine.epochs.position import PACKED_CHECKPOINT, pack_switch
 from epaxos.engine.sessions.stamps import Ended, Stamp, pack_end, pack_open, stamped
 from epaxos.engine.submission import NO_CLIENT, Backlog, Clock, Limits, Pong

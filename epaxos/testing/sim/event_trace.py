@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import assert_never
 
-from epaxos.engine.batching.gauge import FreeMemory
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.gauge import FreeMemory
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.engine.batching.queue import WhyCutOff
 from epaxos.engine.epochs.health import PeerHealth
 from epaxos.engine.snapshot.backups import BeginMemoryBackup, BeginStaleBackup, MeasureAge, Pin, Unpin

@@ -4,7 +4,7 @@ that is lost with a connection would stay wrong for good."""
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.node.driver import Driver
 from epaxos.node.peers.report import Report
 

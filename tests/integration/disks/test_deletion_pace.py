@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.machines.interface import PlainLog
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import KIB, running, small, until

@@ -9,7 +9,7 @@ import trio
 
 import epaxos
 from epaxos.engine.apply import applied_log
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.engine.log import key_index
 from epaxos.engine.log.log_history import History
 from epaxos.limits import INTERNAL_LIMITS

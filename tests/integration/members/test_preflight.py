@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 import epaxos
-from epaxos.engine.batching.pressure import Pressure
+from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.health.memory_limit import MemoryLimit
 from epaxos.node.ports import admin

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from epaxos.client import Client
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.server.connection import Connection
 from epaxos.node.config import Address, Config

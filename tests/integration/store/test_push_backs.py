@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.engine.precheck import CLIENTS_WAIT_PERCENT
 from epaxos.engine.submission import Backlog, too_new
 from epaxos.kv.machine import Kv

@@ -299,13 +299,13 @@ _ROWS: Final = (
         "a-peer-at-its-memory-limit",
         "no-way-to-free-memory",
         "deletes are rejected at the memory limit",
-        ("epaxos.engine.batching.pressure", "{*machine.freeing_ops(), ", "{"),
+        ("epaxos.engine.batching.memory.pressure", "{*machine.freeing_ops(), ", "{"),
     ),
     (
         "a-peer-at-its-memory-limit",
         "one-frees-all",
         "one replica with free memory ends the refusal for all",
-        ("epaxos.engine.batching.pressure", "self._advice[event.replica]", "self._advice[0]"),
+        ("epaxos.engine.batching.memory.pressure", "self._advice[event.replica]", "self._advice[0]"),
     ),
     (
         "a-late-clock-reading",

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from epaxos.engine.apply.key_expiry import UNDER_WAY_MAX, ActiveExpiry
+from epaxos.engine.expiry.removals import UNDER_WAY_MAX, ActiveExpiry
 from epaxos.kv import saved, slow_log, usage
 from epaxos.kv.machine import PyKv
 from epaxos.kv.scripting.scripts import MAX_SOURCE_BYTES

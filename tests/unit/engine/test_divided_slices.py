@@ -18,7 +18,7 @@ from epaxos.command import HEADER, READ, Entry
 from epaxos.engine.apply.replies import Replies
 from epaxos.engine.batching.admission import Admission
 from epaxos.engine.batching.context import Context
-from epaxos.engine.batching.headroom import LARGE_BYTES, MEASURED_BYTES
+from epaxos.engine.batching.memory.headroom import LARGE_BYTES, MEASURED_BYTES
 from epaxos.engine.batching.retries import Retries
 from epaxos.engine.batching.slices import CommandSlice
 from epaxos.engine.sessions.session_table import Sessions

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epaxos.engine.batching.pressure import Demand, Pressure
+from epaxos.engine.batching.memory.pressure import Demand, Pressure
 from epaxos.engine.space import Space, advice, pressure
 from epaxos.storage.interface import FreeSpace
 

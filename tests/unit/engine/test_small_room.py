@@ -2,8 +2,8 @@
 
 import pytest
 
-from epaxos.engine.batching.gauge import FreeMemory
-from epaxos.engine.batching.pressure import MemoryFull
+from epaxos.engine.batching.memory.gauge import FreeMemory
+from epaxos.engine.batching.memory.pressure import MemoryFull
 from epaxos.engine.epochs.lease_table import LeasedPrefix, LeaseTable
 from epaxos.engine.submission import Change, Clock
 from epaxos.protocols.registry import PROTOCOLS

@@ -47,7 +47,7 @@ NODE_ORDER: Final = (
     *("config", "observe", "security", "monitor", "peers", "backup"),
     *("membership", "health", "calls", "ports", "deploys", "embedding"),
 )
-ENGINE_ORDER: Final = ("sessions", "epochs", "batching", "apply", "log", "snapshot", "learner", "leases")
+ENGINE_ORDER: Final = ("sessions", "epochs", "batching", "expiry", "apply", "log", "snapshot", "learner", "leases")
 """The folders of the engine. Each imports only those before it, and `ENGINE_SHARED`."""
 ENGINE_SHARED: Final = {
     "alarms",

@@ -37,8 +37,8 @@ from epaxos.command import (
     Batch,
 )
 from epaxos.engine.batching.in_flight import InFlight
+from epaxos.engine.batching.memory.second_tries import SecondTries
 from epaxos.engine.batching.queue import Queue
-from epaxos.engine.batching.second_tries import SecondTries
 from epaxos.engine.batching.slices import READS, RETRIED, CommandSlice
 from epaxos.engine.submission import Cleanup
 from epaxos.errors import Rejected

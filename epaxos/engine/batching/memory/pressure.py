@@ -6,7 +6,7 @@ replica judges by the *poorest* linked voter: the one with the least free memory
 
     the use                   the rule
     the state                 while any voter is at its limit, only reads, deletes and the entries of sessions go on
-    commands in flight        admission paces and refuses them by their estimates (`headroom.py`)
+    commands in flight        admission paces and refuses them by their estimates (`memory/headroom.py`)
     scripts                   their batch carries an `Allowance`, which admission reserves
     copies for a snapshot     the snapshot gives way, and the replica counts as full until a later one is written
     the protocol's keys       they ask for a checkpoint. If they grow on, writes and logged reads stop, then deletes
@@ -14,7 +14,7 @@ replica judges by the *poorest* linked voter: the one with the least free memory
 A snapshot *gives way* if it is abandoned to free the old values that it keeps. *The protocol's keys* are
 those that its index of conflicts remembers until the next checkpoint.
 
-The node measures the memory, and passes the inputs `MemoryFull` and `FreeMemory` (`gauge.py`). `Precheck`
+The node measures the memory, and passes the inputs `MemoryFull` and `FreeMemory` (`memory/gauge.py`). `Precheck`
 applies the refusals.
 """
 
@@ -25,8 +25,8 @@ from typing import Final
 
 from epaxos.command import READ, SESSION_OPEN_OP, WHOLE, Command, Entry
 from epaxos.engine.alarms import Sleeper
-from epaxos.engine.batching.gauge import FreeMemory
-from epaxos.engine.batching.headroom import Headroom
+from epaxos.engine.batching.memory.gauge import FreeMemory
+from epaxos.engine.batching.memory.headroom import Headroom
 from epaxos.errors import Rejected
 from epaxos.ids import PeerId
 from epaxos.machines.interface import MEASURED_BYTES, BatchMachine
