@@ -77,8 +77,8 @@ class ClusterClock:
         """Take a reading of the peer's wall clock (`submission.Clock`). Return how far that clock has jumped ahead.
 
         A reading that has waited on a stalled link looks like a slow clock. Say that B's clock is right, and its
-        reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten TTLs by as much. So a
-        reading changes the known offset only as far as its time in transit, at most `age_us_max`, cannot explain the
+        reading arrives after 5 s. Taken as it is, it would put B 5 s behind, and could shorten locks by as much. So
+        a reading changes the known offset only as far as its time in transit, at most `age_us_max`, cannot explain the
         difference. Until a peer's first reading, the known offset is this replica's own.
         """
         self._heard.add(peer)
@@ -139,11 +139,11 @@ class ClusterClock:
         return min(max(time_ms, 1), TIME_MAX)  # 0 means unknown, and a batch's header holds at most `TIME_MAX`
 
     def is_disputed(self, now: Now, newest_ms: int) -> bool:
-        """True if the first reading of a missing voter could move `time_ms` far ahead. No TTL may begin then.
+        """True if the first reading of a missing voter could move `time_ms` far ahead. Timed operations wait then.
 
         Say that A and B start after a power cut of two hours, and A's clock resumes where it stopped. A and B cannot
         tell that from a brief power cut after which B's clock is two hours ahead, so they use A's time. When C starts,
-        it confirms B's clock, and the time jumps two hours ahead. A TTL of an hour that began before would end at once.
+        it confirms B's clock, and the time jumps two hours ahead. A one-hour lock taken before would end at once.
         """
         if len(self._offsets_us) + self._votes >= self._n:
             return False

@@ -162,7 +162,7 @@ class Assembly(abc.ABC):
         self.connection_ids = connection_ids
         """Yields connection ids for all ports and callers. Conflicting commands with one id keep their order."""
         self.scratch = mounted.scratch
-        can_delete = isinstance(machine, BatchMachine) and bool(machine.freeing_ops())
+        can_delete = isinstance(machine, BatchMachine) and bool(machine.ops.freeing)
         self.memory = MemoryLimit(config.limits.memory_bytes, log, has_default=can_delete)
         can_hold = self.memory.can_hold
         self.hosted = HostedMachine(machine, self.scratch, can_hold) if isinstance(machine, StateMachine) else None

@@ -83,7 +83,7 @@ _ROWS: Final = {
         engine.test_the_small_parts_of_one_pipeline_fit_in_the_same_room,
     ),
     "new-elements-are-feared": (
-        (_MEMORY + "headroom", "not self._queue.context.may_need_more(slice_.packed)", "False"),
+        (_MEMORY + "headroom", "not self.memory_use.may_need_more(slice_.packed)", "False"),
         engine.test_a_pipeline_waits_for_its_large_write_only_if_it_may_need_as_much,
         *("hset k{} field value", 0),
     ),
@@ -116,7 +116,7 @@ _ROWS: Final = {
         321,
     ),
     "no-whole-allowance": (
-        (_BATCHING + "queue", "RETRIED * self.context.has_scripts(packed)", "0"),
+        (_BATCHING + "queue", "RETRIED * has_any(packed, self.context.ops.bounded)", "0"),
         engine.test_a_voter_has_one_retried_batch_in_flight,
     ),
     "many-retried-batches": (

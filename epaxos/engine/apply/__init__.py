@@ -1,1 +1,1 @@
-"""Applying ordered commands to the state machine, and what follows from it: replies, stale reads and expiry."""
+"""Applying ordered commands to the state machine, and what follows: replies, stale reads and the end of sessions."""

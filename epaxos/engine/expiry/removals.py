@@ -13,7 +13,7 @@ from epaxos.engine.alarms import Sleeper
 from epaxos.engine.submission import Submit
 from epaxos.errors import Rejected, Unknown
 from epaxos.ids import ReplicaId
-from epaxos.machines.interface import BatchMachine
+from epaxos.machines.interface import Expiry
 from epaxos.packing import pack_commands
 from epaxos.protocols.interface import NEVER
 
@@ -37,14 +37,14 @@ quorum answers.
 class ActiveExpiry(Sleeper):
     """Asks the state machine for expired keys, and paces the commands that remove them."""
 
-    def __init__(self, *, secret: bytes, machine: BatchMachine, most_bytes: int) -> None:
+    def __init__(self, *, secret: bytes, expiry: Expiry, most_bytes: int) -> None:
         """`most_bytes` limits the size of one command that removes keys."""
         self.wake_us = 0
         """The time at which to call `step` next, or NEVER."""
         self._me: ReplicaId | None = None
         self._n = 0
         self._secret = secret
-        self._machine = machine
+        self._expiry = expiry
         self._most_bytes = most_bytes
         self._under_way: set[bytes] = set()
         """The keys whose removal has no outcome yet."""
@@ -66,15 +66,15 @@ class ActiveExpiry(Sleeper):
 
         While a removal is under way, only `ended` resumes the search. Resuming it here could exceed `UNDER_WAY_MAX`.
         """
-        if self.wake_us == NEVER and self._removals == 0 and self._machine.has_expires():
+        if self.wake_us == NEVER and self._removals == 0 and self._expiry.has_expires():
             self.wake_us = now_us + LOOK_US
 
     def step(self, now_us: int, time_ms: int) -> Submit | None:
         """Return the next removal, if one is due. `time_ms` is the cluster time, or 0 while that is unknown."""
-        self.wake_us = now_us + LOOK_US if self._machine.has_expires() else NEVER
+        self.wake_us = now_us + LOOK_US if self._expiry.has_expires() else NEVER
         command = None
         if time_ms and self._me is not None:
-            command = self._machine.removal(time_ms, self._me, self._n, self._most_bytes, self._under_way)
+            command = self._expiry.removal(time_ms, self._me, self._n, self._most_bytes, self._under_way)
         if command is None:
             return None
         self._removals += 1

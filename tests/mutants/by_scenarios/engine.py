@@ -299,7 +299,7 @@ _ROWS: Final = (
         "a-peer-at-its-memory-limit",
         "no-way-to-free-memory",
         "deletes are rejected at the memory limit",
-        ("epaxos.engine.batching.memory.pressure", "{*machine.freeing_ops(), ", "{"),
+        ("epaxos.engine.batching.memory.pressure", "{*machine.ops.freeing, ", "{"),
     ),
     (
         "a-peer-at-its-memory-limit",

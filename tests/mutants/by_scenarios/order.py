@@ -74,9 +74,9 @@ _ROWS: Final = (
         "expired-and-served",
         "a stale read returns an expired key",
         (
-            "epaxos.engine.apply.replies",
-            "batch.with_commands(_command(batch, missed.at))",
-            "Batch.of(batch.name, _command(batch, missed.at))",
+            "epaxos.engine.expiry.expired_reads",
+            "batch.with_commands(packed)",
+            "Batch.of(batch.name, packed)",
         ),
     ),
     (

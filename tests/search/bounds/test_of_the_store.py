@@ -123,7 +123,7 @@ async def test_only_a_connection_with_many_marks_counts_against_their_share():
 def test_only_a_few_removals_of_expired_keys_are_under_way():
     kv = PyKv()
     ask(kv, *(f"set {number:0100} v pxat 2000000000000" for number in range(100)))
-    expiry = ActiveExpiry(secret=bytes(16), machine=kv, most_bytes=200)
+    expiry = ActiveExpiry(secret=bytes(16), expiry=kv, most_bytes=200)
     expiry.enter(0, 1)
     removals = 0
     while expiry.wake_us != NEVER:

@@ -34,7 +34,9 @@ from epaxos.engine.sessions.stamps import (
 )
 from epaxos.engine.submission import Cancel, Limits, Submit, SubmitCoalesced, SubmitSingly
 from epaxos.errors import Rejected, Unknown
+from epaxos.machines.interface import MemoryUse, OpTable
 from epaxos.packing import pack_commands, unpack_commands
+from epaxos.storage.identity import OLDEST_VERSION
 
 WRITE, GET, TIMED, NEW, PUBLISH, LARGE, HUGE = range(1, 8)
 GROWTH_BYTES = {LARGE: LARGE_BYTES, HUGE: MEASURED_BYTES}
@@ -76,7 +78,7 @@ class Submission:
             self.outcomes[position] = outcome
 
 
-class Machine:
+class Machine(MemoryUse):
     """Plays the applier. A read of an `expired` key gets no reply, until it comes again as a write."""
 
     def __init__(self, sessions):
@@ -85,9 +87,10 @@ class Machine:
         self.effects = []
         """The tags of the commands that have taken effect, in order."""
         self.unanswered = []
+        self.expiry = SimpleNamespace(has_expires=lambda: bool(self.expired))
 
-    def has_expires(self):
-        return bool(self.expired)
+    def growth(self, packed):
+        return sum(GROWTH_BYTES.get(each[0].op, 0) for each in unpack_commands(packed))
 
     def apply_judged(self, batch):
         return [self._run(command) for command in unpack_commands(batch.data, HEADER.size)]
@@ -151,10 +154,7 @@ class Run:
             contended=lambda packed: bytes(self._touches(self.hot, packed)),
             reads_apart=rng.random() < 0.5,
             leaseholders=lambda packed: int(any(self._touches(self.leased, packed))),
-            newer={NEW: 2},
-            timed_ops=(TIMED,),
-            publishing_ops=bytes([PUBLISH]),
-            growth=lambda packed: sum(GROWTH_BYTES.get(each[0].op, 0) for each in unpack_commands(packed)),
+            ops=OpTable(since={NEW: OLDEST_VERSION + 1}, timed=(TIMED,), notifying=bytes([PUBLISH])),
         )
         self.admission = Admission(me=1, incarnation=1, limits=limits, context=context)
         self.queue = self.admission.queue
@@ -165,7 +165,7 @@ class Run:
         self.admission.headroom.gauge.on_own(0)
         self.credit = rng.choice([1, 3, 100])
         self.in_flight.grant(self.credit)
-        self.machine = Machine(sessions)
+        self.machine = self.admission.headroom.memory_use = Machine(sessions)
         self.replies = Replies(self.queue, self.machine)
 
     @staticmethod

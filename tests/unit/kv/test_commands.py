@@ -38,7 +38,7 @@ def test_a_code_cannot_be_declared_twice() -> None:
 
 
 def test_only_operations_that_do_not_grow_the_state_go_on_at_the_memory_limit() -> None:
-    freeing = PyKv().freeing_ops()
+    freeing = PyKv().ops.freeing
     assert all((spec.op in freeing) != ("denyoom" in spec.flags) for spec in TABLE.values() if spec.op and spec.flags)
     assert {Op.SWEEP, Op.EXEC, Op.SCRIPT_FLUSH} <= set(freeing) and Op.EVAL not in freeing
 

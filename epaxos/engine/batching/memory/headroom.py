@@ -9,10 +9,10 @@ A slice that may need `LARGE_BYTES` is *large*. Together, the large slices in fl
 other large slice is in flight, or is rejected. Small slices of writes add up too, above all while the peers hang. They
 have half a share of their own, so that they never wait for a large slice.
 
-Nobody knows what a script needs. So its batch carries an `Allowance`: a bound that every replica enforces. A *first
-try* gets little, so that many fit. A command that needs more is undone, and the rest of its batch is queued again. Its
-scripts then wait for the one `RETRIED` batch that a voter may have in flight, which gets all that can be spared. A
-command fails for memory only if it has that allowance to itself.
+Nobody knows what a script needs. So it is *bounded*: its batch carries an `Allowance`, which every replica enforces. A
+*first try* gets little, so that many fit. A command that needs more is undone, and the rest of its batch is queued
+again. Its scripts then wait for the one `RETRIED` batch that a voter may have in flight, which gets all that can be
+spared. A command fails for memory only if it has that allowance to itself.
 
 The *room* is the part of the free memory that commands may take. These shares of it are in use at the same time, and
 together they stay below the free memory:
@@ -39,11 +39,11 @@ from epaxos.command import (
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.batching.memory.second_tries import SecondTries
 from epaxos.engine.batching.queue import Queue
-from epaxos.engine.batching.slices import READS, RETRIED, CommandSlice
+from epaxos.engine.batching.slices import READS, RETRIED, CommandSlice, has_any
 from epaxos.engine.submission import Cleanup
 from epaxos.errors import Rejected
 from epaxos.ids import BatchNumber
-from epaxos.machines.interface import MEASURED_BYTES
+from epaxos.machines.interface import MEASURED_BYTES, MemoryUse
 from epaxos.packing import as_writing, cut_packed, keys_read, read_mask, unpack_commands
 
 LARGE_BYTES: Final = 1 << 14
@@ -61,10 +61,11 @@ class Headroom:
         self.share_bytes = 0
         """The memory that this replica's large slices in flight may need together, or 0 without a memory limit."""
         self.voters = 1
+        self.memory_use = MemoryUse()
         self.gauge = in_flight.gauge
         self.small_room_bytes = MEASURED_BYTES
         """The memory that is left for small slices of writes. Once it is used up, the writes of clients wait."""
-        self.has_scripts = False
+        self.has_bounded = False
         """True if scripts are in flight, or this pass over the queue has met one."""
         self.refusal: Rejected | None = None
         """The rejection of commands that may need memory, or None while no replica is at its memory limit."""
@@ -94,16 +95,16 @@ class Headroom:
         self.small_room_bytes = max(self.share_bytes // 2, MEASURED_BYTES) - self._in_flight.small_bytes
         if self._largest:
             self._largest = {id_: each for id_, each in self._largest.items() if each[1].packed}
-        if self.has_scripts:
+        if self.has_bounded:
             batches = self._in_flight.batches
             self._reserved = {name: size_bytes for name, size_bytes in self._reserved.items() if name in batches}
-            self.has_scripts = bool(self._reserved)
-            if not self.has_scripts:
+            self.has_bounded = bool(self._reserved)
+            if not self.has_bounded:
                 self._second_tries.reset()
 
     def lack(self, packed: bytes) -> Rejected | None:
         """For reads that this replica answers at once: return None if their replies fit in memory, else a rejection."""
-        if not self.share_bytes or not (added_bytes := self._queue.context.growth(packed)):
+        if not self.share_bytes or not (added_bytes := self.memory_use.growth(packed)):
             return None
         lack = _lack(added_bytes, 0, self.gauge.own_bytes)
         if lack:
@@ -117,7 +118,7 @@ class Headroom:
 
         It is not enough that each fits alone, since no reply is sent before the turn ends.
         """
-        sizes = [self._queue.context.growth(cut_packed(slice_.packed, at, 1)) for at in range(slice_.count)]
+        sizes = [self.memory_use.growth(cut_packed(slice_.packed, at, 1)) for at in range(slice_.count)]
         order = sorted(range(slice_.count), key=sizes.__getitem__)
         totals = list(accumulate(sorted(sizes)))
         chosen = set(order[: bisect_left(totals, 1, key=lambda total: bool(_lack(total, 0, self.gauge.own_bytes)))])
@@ -133,11 +134,11 @@ class Headroom:
 
         The replacements are the two halves of the slice, or what is left of it after some commands are rejected.
         """
-        if (slice_.growth and self._must_wait(slice_)) or (slice_.has_scripts and self._awaits_scripts(slice_)):
+        if (slice_.growth and self._must_wait(slice_)) or (slice_.is_bounded and self._awaits_scripts(slice_)):
             return False
-        added_bytes = self._queue.context.growth(slice_.packed)
-        if added_bytes and self._queue.context.has_scripts(slice_.packed):
-            slice_.has_scripts = self.has_scripts = True
+        added_bytes = self.memory_use.growth(slice_.packed)
+        if added_bytes and has_any(slice_.packed, self._queue.context.ops.bounded):
+            slice_.is_bounded = self.has_bounded = True
             if self._awaits_scripts(slice_):
                 return False
         if slice_.is_repeated:
@@ -190,7 +191,7 @@ class Headroom:
         account of the keys that the first half creates.
         """
         each_bytes = self._largest.get(slice_.connection_id, (0,))[0] if added_bytes else 0
-        if each_bytes and not self._queue.context.may_need_more(slice_.packed):
+        if each_bytes and not self.memory_use.may_need_more(slice_.packed):
             each_bytes = 0
         feared_bytes = max(slice_.growth, each_bytes * slice_.count)
         return feared_bytes if feared_bytes and self._in_flight.connections.has_earlier(slice_) else 0
@@ -215,7 +216,7 @@ class Headroom:
 
     def _halve(self, slice_: CommandSlice) -> Sequence[CommandSlice]:
         first, second = slice_.halves()
-        first_bytes = len(first.packed) + self._queue.context.growth(first.packed)
+        first_bytes = len(first.packed) + self.memory_use.growth(first.packed)
         first.growth = 0
         second.growth = max(slice_.growth - first_bytes, 0)
         self._queue.replace(slice_, (first, second))
@@ -236,7 +237,7 @@ class Headroom:
 
     def bound(self, batch: Batch, slices: Sequence[CommandSlice], kind: int) -> Batch:
         """Give a new batch the `Allowance` for its scripts, if it has any, and return it."""
-        if not any(each.has_scripts for each in slices):
+        if not any(each.is_bounded for each in slices):
             return batch
         room_bytes = self._room()
         if batch.version < TRIES_SINCE:  # the only try takes the share of all first tries
@@ -262,7 +263,7 @@ class Headroom:
         reads = read_mask(batch.packed)
         if not batch.engine_entries and (0 not in reads or 1 not in reads):
             return False
-        ops = self._queue.context.bounded_ops
+        ops = self._queue.context.ops.bounded
         return any(
             all(entry.flags & READ or entry.op >= SESSION_OPEN_OP for entry in command)
             for command in unpack_commands(batch.data, HEADER.size)
@@ -271,7 +272,7 @@ class Headroom:
 
     def bound_locally(self, batch: Batch, packed: bytes) -> Batch:
         """As `bound`, for a batch of these reads that this replica answers at once."""
-        if not self.share_bytes or not self._queue.context.has_scripts(packed):
+        if not self.share_bytes or not has_any(packed, self._queue.context.ops.bounded):
             return batch
         return batch.allowing(Allowance.within(int(ROOM_SHARE * self.gauge.own_bytes), 0))
 

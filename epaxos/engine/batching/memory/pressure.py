@@ -92,8 +92,8 @@ class MemoryPressure(Sleeper):
         self._headroom = headroom
         self._gauge = headroom.gauge
         self._now_us = now_us
-        self._machine = machine
-        self._harmless = {*machine.freeing_ops(), *range(SESSION_OPEN_OP, 256)}
+        self._memory_use = headroom.memory_use = machine.memory_use
+        self._harmless = {*machine.ops.freeing, *range(SESSION_OPEN_OP, 256)}
         self._advice: dict[PeerId, str] = {}
         self._limit_bytes = 0
         self._settled_us = -NEVER
@@ -121,7 +121,7 @@ class MemoryPressure(Sleeper):
         self.is_asleep = False
         """True if this replica has a memory limit, and no call of `look` is scheduled."""
         headroom.passes = self.passes
-        machine.watch_memory(self._gauge.take, self._can_copy)
+        self._memory_use.watch_memory(self._gauge.take, self._can_copy)
 
     def enter(self, n: int) -> None:
         """Begin an epoch of `n` voters."""
@@ -195,7 +195,7 @@ class MemoryPressure(Sleeper):
         return bytes(all(map(self._goes_on, command)) for command in unpack_commands(packed))
 
     def _goes_on(self, entry: Entry) -> bool:
-        return bool(entry.flags & READ) or entry.op in self._harmless or self._machine.is_harmless(entry)
+        return bool(entry.flags & READ) or entry.op in self._harmless or self._memory_use.is_harmless(entry)
 
     # -- snapshots
 
@@ -293,6 +293,6 @@ class MemoryPressure(Sleeper):
             if self._gave_way_at is None:
                 self._gave_way_us = self._now_us()
             self._gave_way_at = checkpoint
-        if self._machine.take_waste():
+        if self._memory_use.take_waste():
             self._wasted_at = checkpoint
             self._first_waste_us = min(self._first_waste_us, self._now_us())
