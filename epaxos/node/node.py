@@ -98,8 +98,7 @@ class Node:
         self._handover: Handover | None = None
         """Has snapshots taken before a stop, or for a peer with changed code. Only for a user's machine with `save`."""
         self._is_spent = False
-        """True if there is no factory, and an earlier incarnation used the machine. The node then only fetches a
-        snapshot."""
+        """True if an earlier incarnation has used the only machine. The node then only fetches a snapshot."""
         self._has_begun = trio.Event()
         self._serving: tuple[Driver, trio.Nursery] | None = None
         """The driver of the incarnation that takes clients, and the nursery in which its ports run."""

@@ -1,1 +1,1 @@
-"""What a replica does while its machine is other code than that of its data, or of its peers."""
+"""What a replica does while its machine's code differs from the code of its log, or of its peers."""

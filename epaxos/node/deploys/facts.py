@@ -1,4 +1,4 @@
-"""What a replica knows of itself and the other voters while they run different code.
+"""What a replica knows of itself and the other voters while their code differs.
 
 `other_code.py` decides by these facts how long to wait for a snapshot. `snapshots.py` and `switch.py` use them too.
 """
@@ -16,9 +16,9 @@ from epaxos.node.stop import is_closing
 from epaxos.quorums import meet_every_quorum
 
 RECONNECT_S: Final = 3.0
-"""The time that a voter gets to link again, besides that of its load."""
+"""The time that a voter gets to connect again, on top of the time to load its state."""
 FETCH_S: Final = 10.0
-"""The wait for a snapshot from after a call of another release, while a majority runs and can take none."""
+"""How long a replica that cannot run a call goes on waiting once no snapshot can come. Then it gives up."""
 
 
 class Voter(NamedTuple):
@@ -26,9 +26,9 @@ class Voter(NamedTuple):
 
     name: str
     away_s: float | None
-    """The time since its last connection ended, or None while it has one. It is infinite if it never had any.
+    """The time since its last connection ended: None while it has one, and infinite if it never had any.
 
-    One direction is enough: the report that ends a voter's stop may come before the other one is up.
+    A connection in either direction counts, since a restarted voter's report may arrive before both are up.
     """
     is_linked: bool
     report: Report
@@ -40,7 +40,7 @@ class Voter(NamedTuple):
 
     @property
     def is_loading(self) -> bool:
-        """A voter has no links while it loads a snapshot, so it gets twice the time that its loads have taken.
+        """True if the voter may be loading a snapshot. It has no links then, so it gets twice its usual load time.
 
         Suppose that CA loads for 20 s, and VA opens the old release again after 3 s. CA then finds old calls after the
         snapshot, and fetches the next one, for ever. Since CA has reported those 20 s, VA waits long enough.
@@ -60,30 +60,30 @@ class Facts(NamedTuple):
     others: tuple[Voter, ...]
     is_voter: bool
     asked: int
-    """The highest checkpoint whose snapshot a connected peer awaits, or 0."""
+    """The highest checkpoint whose snapshot a connected peer waits for, or 0."""
     is_closing: bool
-    """True if the voters that stay are too few to save another call.
+    """True if the voters that stay are too few to get another call into a snapshot.
 
     Say that VA and IR of three voters stop together. Each would count on the other to go on, and no majority would save
-    the last call of CA. So new calls are held back, and both first wait for those that are under way anywhere.
+    the last call of CA. So new calls are held back, and both voters first wait for the calls under way.
     """
     has_quorum: bool
     is_mixed: bool
     """True if a voter has reported another release."""
     has_state: bool
     is_saved: bool
-    """True if no call has written since the last checkpoint."""
+    """True if no call has changed the state since the last checkpoint."""
     declines_snapshot: bool
     is_left_behind: bool
-    """True without a state, if a peer is in a later epoch. This replica cannot enter it, nor vote for a checkpoint."""
+    """True if this replica has no state, and a peer is in a later epoch. It can neither enter that epoch nor vote."""
     is_fetching: bool
     checkpoint: int
-    """The last checkpoint that has run here. The next two are the newest snapshots here, and at a majority."""
+    """The last checkpoint executed here. `newest` numbers this replica's newest snapshot, and `held` a majority's."""
     newest: int
     held: int
     is_writing: bool
     has_failed: bool
-    """True if the last snapshot has failed, and no other is being written."""
+    """True if the last snapshot has failed, and no snapshot is being written."""
     durable: int
     """A number that grows whenever the disk has synced."""
 
@@ -91,18 +91,18 @@ class Facts(NamedTuple):
     def is_on_disk(self) -> bool:
         """True if this replica's newest snapshot has all calls so far.
 
-        That no call has written since the last checkpoint is not enough. If its snapshot is unfinished or has failed,
-        the next release starts from the one before, and finds the old calls between the two.
+        `is_saved` is not enough. If the last checkpoint's snapshot is unfinished or has failed, the next release starts
+        from the previous snapshot, and finds the old calls between the two.
         """
         return self.is_saved and not self.is_writing and not self.has_failed
 
 
 def may_get_snapshot(facts: Facts) -> bool:
-    """At a replica that cannot run a call: True if a snapshot from after it may come. It refuses `FETCH_S` later.
+    """At a replica that cannot run a call: True if a snapshot from after that call may still come.
 
     Say that all three replicas were killed, and start with the new release. None can run the old calls, so none can
     take a snapshot after them, and they would wait for each other for ever. A replica without a quorum cannot know
-    that: those that are away may have the snapshot.
+    that, since the absent voters may have the snapshot.
     """
     may_be_saved = can_fetch(facts, sum(each.is_loading for each in facts.others))
     return may_be_saved or facts.is_fetching or not facts.has_quorum or not facts.is_voter
@@ -113,20 +113,20 @@ def _holders(facts: Facts) -> int:
 
 
 def can_save(facts: Facts) -> bool:
-    """At a voter with a state: True if it and the running voters that have one are a majority."""
+    """At a voter with a state: True if the running voters with a state, itself included, are a majority."""
     return 2 * (_holders(facts) + 1) > len(facts.others) + 1
 
 
 def can_fetch(facts: Facts, loading: int = 0) -> bool:
-    """At a voter without a state: True if enough running voters have one, so that it may copy their next snapshot."""
+    """At a voter without a state: True if enough running voters have a state to confirm a snapshot for it."""
     holders = _holders(facts) + loading
-    if facts.is_left_behind:  # its copy does not count in their epoch
+    if facts.is_left_behind:  # its own copy would not count in their epoch
         return 2 * holders > len(facts.others) + 1
     return are_enough(holders, len(facts.others) + 1)
 
 
 def are_enough(holders: int, voters: int) -> bool:
-    """True if a snapshot at so many voters may be copied to the others. See `Confirmation.confirmed_with`."""
+    """True if a snapshot that `holders` voters have may be copied to the rest. See `Confirmation.confirmed_with`."""
     return holders > 0 and meet_every_quorum(holders + 1, voters)
 
 
@@ -152,10 +152,10 @@ def is_mixed(driver: Driver) -> bool:
 
 
 def lacks_holders(driver: Driver) -> bool:
-    """True in a deploy if too few voters would keep their state at another call of this replica's release.
+    """True during a deploy if another call of this replica's release would leave too few voters with a state.
 
-    Say that of five voters one is dead, two only vote, and one restarts with their release. A copy of the last one's
-    snapshot would make two, so no voter could fetch it. A call must not come after the last snapshot of the third.
+    Say that of five voters one is dead, two only vote, and a fourth restarts with their release. The fifth voter's
+    snapshot and one copy are no majority, so no voter could fetch it. So no call may follow the fourth's last snapshot.
     """
     if not is_mixed(driver):
         return False
@@ -176,7 +176,7 @@ def other_releases(driver: Driver) -> Iterator[str]:
 
 
 def _asked(driver: Driver) -> int:
-    """A learner of an object gets only the regular snapshots: out of force, it would need a new one after each call."""
+    """Return `Facts.asked`. An object's learner is ignored: it might need a new snapshot after every call."""
     roster = driver.membership.roster
     helps_learners = driver.hosted is not None and driver.hosted.release is not None
     peers = roster.peers.values() if helps_learners else roster.others()
@@ -184,7 +184,7 @@ def _asked(driver: Driver) -> int:
 
 
 def facts_of(driver: Driver) -> Facts:
-    """Return what a replica knows now. Nothing in it refers to the incarnation."""
+    """Return what a replica knows now. The result holds no reference to the incarnation."""
     engine = driver.engine
     snapshots = engine.snapshots
     machine = driver.machine if isinstance(driver.machine, DescribedMachine) else None

@@ -1,7 +1,7 @@
-"""Carries the calls of a voter whose release is not in force to the nearest voter that runs calls, over their link.
+"""Forwards the calls of a voter whose release is not in force to the nearest voter whose release is.
 
-That voter checks them as those of a worker. A call keeps its session and its number wherever it is tried, so it takes
-effect once. A frame is the CBOR array `[number, kind, …]`, and its reply repeats the number.
+That voter checks them like the calls of a worker. A call keeps its session and its number wherever it is tried, so it
+takes effect once. A frame is the CBOR array `[number, kind, …]`, and its reply repeats the number.
 """
 
 import itertools
@@ -25,15 +25,15 @@ from epaxos.node.peers.roster import Peer
 from epaxos.runtime import cbor
 
 REQUESTS_MAX: Final = 1024
-"""A voter sends on this many requests at once, and serves this many of its peers. Further ones are `busy`."""
+"""The most requests that a voter forwards at once, and the most that it serves. Any more are rejected as `busy`."""
 BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
-"""The bound on the bytes of those requests together, and on one reply."""
+"""The most bytes of all forwarded requests together, and of one reply."""
 LOOK_S: Final = 0.1
-"""A request notices this soon that its link has ended."""
+"""The interval at which a waiting request checks that its link is still up."""
 STALLED_S: Final = 2.0
-"""A call for which no voter is in force tries again after this time at the latest."""
+"""The longest time before a call tries again, if no voter runs the release in force."""
 GRACE_S: Final = 1.0
-"""A request is given up this much later than the peer's engine would, which alone knows whether it was proposed."""
+"""A request times out this much later than the peer's engine, since only that engine knows if it was proposed."""
 _ERRORS: Final[dict[str, type[Exception]]] = {
     "rejected": Rejected,
     "applied": Applied,
@@ -47,24 +47,24 @@ Calls = Sequence[Sequence[bytes]]
 
 
 class Target(Interface):
-    """Makes one attempt at the calls of a peer, at this replica."""
+    """Makes one attempt at the calls that a peer has forwarded to this replica."""
 
     async def read_here(self, calls: Calls, *, stale: bool) -> bytes:
         """Run calls that only read."""
 
     async def write_here(self, calls: Calls, session: BareSession, number: int, *, has_keys: bool) -> bytes:
-        """Propose calls as one command. Without `has_keys` it conflicts with every other."""
+        """Propose calls as one command. Without `has_keys` it conflicts with every other command."""
 
 
-class Relay:
-    """Both ends of the relay at one replica, through all of its incarnations."""
+class Forwarder:
+    """Forwards this replica's calls and serves those of its peers, through all of its incarnations."""
 
     def __init__(self, dispatcher: Dispatcher, on_stall: Callable[[], None]) -> None:
         """`on_stall` is called if no voter runs calls."""
         self._dispatcher = dispatcher
         self._on_stall = on_stall
         self.target: Target | None = None
-        self._numbers = itertools.count(dispatcher.first_incarnation << 32)  # a reply may be for an earlier process
+        self._numbers = itertools.count(dispatcher.first_incarnation << 32)  # unique across processes
         self._waiting: dict[int, trio.MemorySendChannel[list[Any]]] = {}
         self._waiting_bytes = 0
         self._serving = 0
@@ -73,12 +73,12 @@ class Relay:
 
     @property
     def only_votes(self) -> bool:
-        """True if this voter has no state, since it has met a call of another release. It sends on all commands."""
+        """True if this voter has no state, since it has met a call of another release. It forwards all commands."""
         return (driver := self._dispatcher.attached) is not None and driver.readiness.other_release is not None
 
     @property
     def sends_on(self) -> bool:
-        """True if this voter sends on the calls that need the release in force."""
+        """True if this voter forwards the calls that need the release in force."""
         if (driver := self._dispatcher.attached) is None:
             return False
         if cast(ReleasedMachine, driver.machine).in_force.is_own:
@@ -87,11 +87,11 @@ class Relay:
         return self.only_votes or (is_ruled and driver.engine.snapshots.has_state)
 
     def sends_read_on(self, *, stale: bool) -> bool:
-        """True if a read goes to a peer. A stale one must see the writes that this replica has sent on."""
+        """True if a read is forwarded. Even a stale read must see the writes that this replica has forwarded."""
         return self.sends_on if self._has_written or not stale else self.only_votes
 
     def demand_in_force(self) -> None:
-        """Raise Rejected if this voter sends its calls on."""
+        """Raise Rejected if this voter forwards its calls."""
         if self.sends_on:
             raise Rejected("busy", f"the release of {self._dispatcher.driver.name} is not in force")
 
@@ -107,11 +107,9 @@ class Relay:
 
     @property
     def secret(self) -> bytes:
-        """As `Opener.secret`."""
         return self._dispatcher.secret
 
     def new_session(self) -> SessionId:
-        """As `Opener.new_session`."""
         return self._dispatcher.new_session()
 
     async def ask_packed(self, packed: bytes) -> bytes:
@@ -130,7 +128,7 @@ class Relay:
         self._waiting[number], replies = trio.open_memory_channel(1)
         self._waiting_bytes += len(data)
         links = peer.inbound, peer.outbound
-        peer.send_relayed(data)
+        peer.send_forwarded(data)
         try:
             with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):
                 while peer.is_linked and (peer.inbound, peer.outbound) == links and self._dispatcher.attached:
@@ -160,7 +158,7 @@ class Relay:
         raise self.stalled("busy", f"{driver.name} runs no calls: {why}")
 
     def stalled(self, reason: str, detail: str) -> Stalled:
-        """Return the rejection of a call that is to wait for `look`."""
+        """Return a rejection whose call waits for `look` before it tries again."""
         error = Stalled(reason, detail)
         error.ended = self._await_look
         return error
@@ -175,17 +173,17 @@ class Relay:
             self._stalled.unpark_all()
 
     def received(self, nursery: trio.Nursery, peer: Peer, data: bytes) -> None:
-        """Take a request or a reply. Raises ProtocolError."""
+        """Handle a peer's request or reply. Raises ProtocolError."""
         try:
             number, kind, *rest = cbor2.loads(data)
         except cbor2.CBORDecodeError, TypeError, ValueError:
-            raise ProtocolError("a frame of the relay is not an array of a number and a kind") from None
+            raise ProtocolError("a forwarded frame is not an array of a number and a kind") from None
         if kind == "reply" or kind in _ERRORS:
             if number in self._waiting:
                 with suppress(trio.WouldBlock):
                     self._waiting[number].send_nowait([kind, *rest])
         elif self._serving >= REQUESTS_MAX:
-            peer.send_relayed(cbor.dumps([number, "rejected", "busy", "too many calls are sent on at once"]))
+            peer.send_forwarded(cbor.dumps([number, "rejected", "busy", "too many calls are sent on at once"]))
         else:
             self._serving += 1
             nursery.start_soon(self._serve, peer, number, [kind, *rest])
@@ -205,7 +203,7 @@ class Relay:
         if reply[0] == "reply" and len(reply[1]) > BYTES_MAX:
             why = f"the result has {len(reply[1])} bytes, too many for a voter whose release is not in force"
             reply = ["applied", why] if request[0] == "write" else ["rejected", "too_large", why]
-        peer.send_relayed(cbor.dumps([number, *reply]))
+        peer.send_forwarded(cbor.dumps([number, *reply]))
 
     async def _answer(self, peer: Peer, request: list[Any]) -> bytes:
         if self.target is None or peer not in self._dispatcher.driver.membership.roster.others():
@@ -221,19 +219,19 @@ class Relay:
         raise Rejected("too_new", f"this replica does not know the request {request[0]!r:.40}")
 
 
-class RelayedRetries(Retries):
-    """Opens and ends its session at a peer while this voter only votes."""
+class ForwardingRetries(Retries):
+    """Retries that open and end their session at a peer while this voter only votes."""
 
-    def __init__(self, dispatcher: Dispatcher, relay: Relay) -> None:
+    def __init__(self, dispatcher: Dispatcher, forwarder: Forwarder) -> None:
         super().__init__(dispatcher)
-        self._relay = relay
+        self._forwarder = forwarder
 
     async def _open(self) -> BareSession:
         async with self._turn:
-            if self._session is None and self._relay.only_votes and not self._is_closed:
-                session = BareSession(self._dispatcher, self._relay.new_session().as_private())
+            if self._session is None and self._forwarder.only_votes and not self._is_closed:
+                session = BareSession(self._dispatcher, self._forwarder.new_session().as_private())
                 try:
-                    await self._relay.ask_packed(pack_open(self._relay.secret, session.id, fifo=self.is_fifo))
+                    await self._forwarder.ask_packed(pack_open(self._forwarder.secret, session.id, fifo=self.is_fifo))
                 except Unknown, trio.Cancelled:  # the peer may have opened it
                     self._abandoned.add(session, 0)
                     raise
@@ -243,10 +241,10 @@ class RelayedRetries(Retries):
         return await super()._open()
 
     async def close(self) -> None:
-        if self._session is not None and self._relay.only_votes:
+        if self._session is not None and self._forwarder.only_votes:
             session = self._session
             self._session = None
             self._is_closed = True
             with trio.move_on_after(CLOSE_S):
-                await close_session(self._relay, session.id)
+                await close_session(self._forwarder, session.id)
         await super().close()

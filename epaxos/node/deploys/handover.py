@@ -14,7 +14,7 @@ from epaxos.ids import PeerId
 from epaxos.machines.in_force import RELEASES_SINCE, InForce, ReleasedMachine
 from epaxos.node.deploys import switch
 from epaxos.node.deploys.facts import Facts, facts_of, lacks_holders
-from epaxos.node.deploys.forwarding import Relay
+from epaxos.node.deploys.forwarding import Forwarder
 from epaxos.node.deploys.snapshots import Ask, Deploy, Stage
 from epaxos.node.driver import Driver
 from epaxos.node.replica import Replica
@@ -24,12 +24,12 @@ from epaxos.protocols.interface import NEVER
 from epaxos.runtime.nursery import bare_nursery
 
 RETRY_S: Final = 0.05
-"""The wait after a request that has failed. A replica without a quorum rejects one at once."""
+"""The pause after a failed request. Without it, a replica without a quorum would spin."""
 LOOK_S: Final = 0.5
-"""The longest time between two steps while a deploy is unfinished. No event tells that a voter stays away."""
+"""The longest time between two steps while a deploy is unfinished, since no event says that a voter stays away."""
 UNEXECUTED_BYTES: Final = 64 << 20
-"""A voter that only votes keeps all decisions in its memory. So it fetches a snapshot, even one that it cannot go on
-from, once it has stored this much besides the size of its last one."""
+"""A voter that only votes keeps all decisions in memory. Once it has stored this many bytes more than the size of its
+last snapshot, it fetches a snapshot to free them, even a snapshot that it cannot load."""
 UNTHROTTLED_US: Final = 3_000_000
 """Snapshots are written at disk speed for this long after a step that unthrottles."""
 
@@ -40,18 +40,18 @@ class Handover:
     def __init__(self, replica: Replica, stop_timeout_s: float) -> None:
         self._replica = replica
         self._stop_timeout_s = stop_timeout_s
-        self.relay = Relay(replica.dispatcher, self._wake)
+        self.forwarder = Forwarder(replica.dispatcher, self._wake)
         self._deploy = Deploy()
         self._switch = switch.Switch()
         self._waiting = trio.CancelScope()
-        """The wait for the next step. Cancelling it brings that step on."""
+        """The scope of the wait for the next step. Cancelling it starts that step."""
         self._stepped = trio.lowlevel.ParkingLot()
         self._stopping = trio.Lock()
         self._unpinned: set[PeerId] = set()
         self._sought = NEVER
-        """The last `FetchFrom` of this incarnation."""
+        """The checkpoint in this incarnation's last `FetchFrom`."""
         self._stored_bytes = 0
-        """What the disk had stored when this incarnation began."""
+        """The store's `stored_bytes` when this incarnation began."""
 
     @property
     def _driver(self) -> Driver:
@@ -79,7 +79,7 @@ class Handover:
         self._stored_bytes = self._driver.store.counters.stored_bytes
         if isinstance(machine := self._driver.machine, ReleasedMachine):
             machine.in_force.on_switch = self._wake
-            self._driver.links.relayed = partial(self.relay.received, nursery)
+            self._driver.links.forwarded = partial(self.forwarder.received, nursery)
 
     def _step(self, nursery: trio.Nursery) -> tuple[trio.lowlevel.ParkingLot, float]:
         """Take one step and carry out its effects. Return where to wait for the next, and until when."""
@@ -104,7 +104,7 @@ class Handover:
             nursery.start_soon(self._submit, effects.request)
         self._stepped.unpark_all()
         if not (takes_calls and facts.is_closing):
-            self.relay.look()
+            self.forwarder.look()
         is_finished = in_force is None or (facts.has_state and in_force.is_own and not facts.is_mixed)
         wake_s = min(effects.wake_s, math.inf if is_finished else facts.now_s + LOOK_S)
         return driver.next_report if effects.is_idle else driver.next_change, wake_s
@@ -120,7 +120,7 @@ class Handover:
         elif cause is not None and not facts.is_fetching:
             self._seek(facts, in_force)
         driver.readiness.out_of_force = None
-        if self.relay.sends_on:
+        if self.forwarder.sends_on:
             driver.readiness.out_of_force = switch.why_not_ready(facts, in_force.own, cause)
 
     def _seek(self, facts: Facts, in_force: InForce) -> None:
@@ -137,10 +137,10 @@ class Handover:
             driver.announce(awaited_checkpoint=0 if sought == NEVER else sought)
 
     def _unpin_absent(self, driver: Driver) -> None:
-        """End the pins of peers without a link. They would end with this process, and may prevent its last snapshot.
+        """End the pins of peers without a link. They could block the last snapshot, and end with the process anyway.
 
-        Say that IR stops while it fetches snapshot 7 from CA, which has 8 too. CA keeps no third one, so it would wait
-        for that pin until its stop times out.
+        Say that IR stops while it fetches snapshot 7 from CA, which has 8 too. CA keeps no third snapshot, so it would
+        wait for that pin until its stop times out.
         """
         absent = {peer.id for peer in driver.membership.roster.peers.values() if not peer.is_linked}
         for peer in absent - self._unpinned:
@@ -170,10 +170,10 @@ class Handover:
         if lacks_holders(driver):
             own = cast(ReleasedMachine, driver.machine).in_force.own
             why = "; ".join(switch.findings(facts_of(driver), own))
-            raise self.relay.stalled("busy", f"too few voters run the release in force to save another call: {why}")
+            raise self.forwarder.stalled("busy", f"too few voters run the release in force to save another call: {why}")
 
     async def stop(self) -> None:
-        """Have a majority save all calls so far. Take no snapshot if they are, and return early if that cannot be."""
+        """Get all calls so far into a snapshot at a majority, unless they are. Return early if that is impossible."""
         async with self._stopping:
             with suppress(Rejected):  # the replica is loading a snapshot, and so has run no call
                 if self._driver.is_closed:
@@ -184,7 +184,7 @@ class Handover:
                 self._deploy.stop(before)
                 await self._await_stopped()
                 facts = facts_of(self._driver)
-                # While the others go on, they save the calls that came after the stop began.
+                # If the other voters go on, they will save the calls that came after the stop began.
                 has_done_its_part = not facts.is_closing and (before.is_on_disk or facts.newest > self._deploy.began)
                 if not (has_done_its_part or facts.is_on_disk):
                     text = "its last calls are in no snapshot: another release needs the snapshot of a peer"

@@ -79,7 +79,7 @@ def _has_saved_state(store: LiveStore) -> bool:
     """True if the newest snapshot holds any state of a machine."""
     with suppress(EpaxosError):  # the state was reset, or a record is damaged: the engine deals with both
         snapshots = Snapshots(store, 0)
-        # Chunk 0 is the sessions.
+        # Chunk 0 is the session table.
         return bool(snapshots.manifests) and any(True for _ in islice(snapshots.load(), 1, None))
     return False
 
@@ -99,7 +99,7 @@ def _was_plain_log(mounted: Mounted) -> bool:
             return False
         executed = ExecutedLog(store, lambda *_: None, 1)
         has_results = any(any((*notes.checksums, *notes.older_checksums)) for _, notes in executed.records(1))
-        # A clean stop may leave barriers after its snapshot. Each is one void command.
+        # A clean stop may leave barriers after its snapshot. Each barrier is one void command.
         has_only_barriers = all(
             not notes.batch_replies and sum(scc >= first for scc, _ in voids) == sum(map(len, sccs))
             for (first, sccs, voids), notes in executed.records(manifest.positions[-1].sccs + 1)

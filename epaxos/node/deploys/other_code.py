@@ -1,7 +1,7 @@
 """What a replica does after it has met a command that its code cannot run. `Node` restarts it without a state.
 
-It then fetches a peer's snapshot from after that command, or only votes until it gets the code of its peers. A voter
-that has met a call of the release in force only votes until `switch.py` finds a snapshot for it.
+The replica then fetches a peer's snapshot from after that command, or only votes until it gets the code of its peers. A
+voter whose release is not in force only votes until `switch.py` finds a snapshot for it.
 """
 
 import trio
@@ -16,7 +16,7 @@ from epaxos.protocols.interface import NEVER
 class _AwaitsDeploy(OtherCode):
     """A running voter cannot decode a call. It goes on voting, so that the sites with the new code keep a quorum.
 
-    It fetches no snapshot. That would have the same value, would replace its own, and could not be loaded.
+    It fetches no snapshot, since that would hold the same undecodable value, and would replace its own snapshot.
     """
 
     awaited = "a restart with the code of its peers, and only votes"
@@ -24,7 +24,7 @@ class _AwaitsDeploy(OtherCode):
 
 
 async def await_remedy(driver: Driver, cause: OtherCode) -> None:
-    """Wait for what `cause` awaits, which ends the incarnation. Raises MachineError once that cannot come."""
+    """Wait for the remedy of `cause`, which ends the incarnation. Raises MachineError once none can come."""
     if isinstance(cause, _AwaitsDeploy):
         await _await_deploy(driver, cause)
     elif driver.readiness.other_release is not None:
@@ -34,7 +34,7 @@ async def await_remedy(driver: Driver, cause: OtherCode) -> None:
 
 
 async def _await_switch(driver: Driver, cause: OtherCode) -> None:
-    """Vote while a peer runs calls, or a snapshot may come. A voter that is down may be the last with a state."""
+    """Go on voting while a peer runs calls, a snapshot may come, or an absent voter may have a state."""
     hopeless_s = 0
     while hopeless_s < FETCH_S:
         await trio.sleep(1)
@@ -57,7 +57,7 @@ async def _await_snapshot(driver: Driver, cause: OtherCode) -> None:
 
 
 def vote_despite(error: MachineError, driver: Driver) -> OtherCode:
-    """Return what the next incarnation waits for, or raise the error."""
+    """Return the `OtherCode` under which a voter goes on voting after an undecodable call. Else raise `error`."""
     is_needed = driver.membership.is_voter and driver.membership.roster.others()
     if not (is_needed and isinstance(error.__cause__, Undecodable)):
         raise error

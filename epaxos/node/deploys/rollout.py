@@ -25,7 +25,7 @@ from epaxos.runtime.clock import next_tick, now_us
 
 LOOK_S: Final = 1.0
 SWITCH_US: Final = 2_000_000
-"""The deadline of a proposed switch. After it the switch is proposed again, which is harmless if both execute."""
+"""The deadline of a proposed switch. The switch is then proposed again, which is harmless if both execute."""
 
 
 class Rollout:
@@ -90,8 +90,8 @@ class Rollout:
           start, they also include every replica that was ever met, or that the cluster file lists. Say that the only
           voter restarts with new code. Its read replica still runs the old code, and connects a second later. A new
           cluster expects only the voters that it has not seen since the start, which may be running old code. If it
-          expected the others too, its first commands would wait for one that has crashed.
-        - The replicas that another voter expects for the last two reasons. This one may never have met them.
+          expected the others too, its first commands would wait for a crashed voter.
+        - The replicas that another voter expects for the last two reasons. This replica may never have met them.
         """
         roster = self._roster
         current = [each for each in self._peers if each.has_reported and each.report.machine_version >= self._own]
@@ -110,7 +110,7 @@ class Rollout:
         if since_s == -math.inf and not is_new:
             listed |= {*roster.file.names} - {*roster.file.voters}
         late += sorted(listed - {each.name for each in (roster.me, *current)})
-        # No name twice: a learner on a new disk has the name of the voter that it replaces.
+        # List each name once: a learner on a new disk has the name of the voter that it replaces.
         return list(dict.fromkeys(late))
 
     def _expected(self) -> tuple[str, ...]:

@@ -1,9 +1,9 @@
-"""One replica's snapshots for deploys, as a pure state machine. `handover.py` gives it facts, and acts for it.
+"""Decides when a replica takes snapshots for deploys. It is pure: `handover.py` gives it facts, and acts for it.
 
 - A replica that stops cleanly has a snapshot taken first, so that its next release finds no old call to run.
 - A running voter takes the snapshots that a peer or the switch (`switch.py`) awaits, and proposes that switch.
 
-None of this guards the state. A fault here makes a replica wait or refuse.
+Safety does not depend on this module. A bug here only makes a replica wait, or refuse to start.
 """
 
 import math
@@ -17,14 +17,14 @@ from epaxos.node.deploys.switch import Due
 STALL_S: Final = 5.0
 """A stop gives up after this time without progress, plus the time that it has taken so far: peers may be slower."""
 AGAIN_S: Final = 1.0
-"""The time after which a snapshot that has not come is asked for again. A checkpoint need not lead to one."""
+"""The time after which a missing snapshot is requested again, since not every checkpoint leads to a snapshot."""
 CALLS_S: Final = 2.0
-"""The longest wait of a stop for the calls of its peers. A peer with other links may see no need to hold them."""
+"""How long a stop waits for its peers' calls. A peer with other links may not see a need to hold its calls back."""
 
 
 class Stage(Enum):
-    OPEN = auto()  # it runs, and does what is due for a switch
-    LISTENING = auto()  # a clean stop is announced, and it learns who else stops
+    OPEN = auto()  # the replica runs, and does what is due for a switch
+    LISTENING = auto()  # it has announced a clean stop, and learns who else stops
     STOPPING = auto()  # the stop begins, or begins again since calls have come after its snapshot
     DRAINING = auto()  # it waits for the calls that are under way
     SAVING = auto()  # it waits until a majority holds its snapshot
@@ -67,16 +67,16 @@ class Ask(Enum):
 
     CHECKPOINT = auto()
     BARRIER = auto()
-    DRAIN = auto()  # a barrier that follows this replica's last call, for a peer that stops
+    DRAIN = auto()  # a barrier after this replica's last call, which a stopping peer waits for
 
 
 class Effects(NamedTuple):
     """What a replica does after a step."""
 
     request: Ask | bytes | None
-    """What to submit: bytes are a switch. `Deploy.answered` must follow."""
+    """What to submit, if anything. Bytes are the argument of a switch. Call `Deploy.answered` with the outcome."""
     unthrottles: bool
-    """True to write snapshots at disk speed, for longer than `AGAIN_S`."""
+    """True if snapshots should be written at disk speed, for longer than `AGAIN_S`."""
     is_idle: bool
     """True if only a report, a call or a stop can lead to an effect. Otherwise a step must follow each change."""
     wake_s: float
@@ -84,30 +84,30 @@ class Effects(NamedTuple):
 
 
 class Deploy:
-    """The stage of one replica, through all of its incarnations."""
+    """The state machine of one replica's snapshots for deploys, through all of its incarnations."""
 
     def __init__(self) -> None:
         self.stage = Stage.OPEN
         self.awaited = 0
-        """The checkpoint whose snapshot a majority is to hold, or 0."""
+        """The checkpoint whose snapshot a majority must hold, or 0."""
         self.began = 0
-        """The last checkpoint before the stop."""
+        """The last checkpoint before the stop began."""
         self.is_quiet = False
         """True if this replica holds its calls back, and has none under way."""
         self._incarnation = self._durable = 0
         self._request: Ask | bytes | None = None
-        """The request that has no outcome yet. There is one at a time."""
+        """The request that has no outcome yet. At most one is under way."""
         self._has_asked = self._has_drained = False
         self._began_s = self._deadline_s = self._again_s = 0.0
         self._pressed: tuple[int, bool] | None = None
-        """`Facts.newest` and `Facts.is_writing` at the last step that hurried.
+        """`Facts.newest` and `Facts.is_writing` at the last step that unthrottled snapshots.
 
         A later awaited checkpoint is not progress. Suppose that VA can take no snapshot, and CA stops. CA awaits each
         new snapshot of its own, so the two would make a checkpoint and a snapshot in every round trip.
         """
 
     def stop(self, facts: Facts) -> None:
-        """Begin to have a majority save all calls so far."""
+        """Begin a stop: get all calls so far into a snapshot at a majority."""
         self._on(Event.STOP)
         self._incarnation = facts.incarnation
         self.began = facts.checkpoint
@@ -120,7 +120,7 @@ class Deploy:
         self._on(Event.INTERRUPTED)
 
     def answered(self, is_applied: bool) -> None:
-        """Take the outcome of the last request."""
+        """Record the outcome of the last request."""
         request = self._request
         self._request = None
         self._has_asked = is_applied and request is Ask.CHECKPOINT and self.awaited > 0
@@ -132,7 +132,7 @@ class Deploy:
             self.is_quiet = is_applied
 
     def step(self, facts: Facts, due: Due) -> Effects:
-        """Go on, if the facts allow."""
+        """Advance as far as the facts allow, and return what to do next."""
         if self._incarnation != facts.incarnation or (self.stage in _STOPPING and self._has_stalled(facts)):
             self.interrupt()
         self._incarnation = facts.incarnation
@@ -169,12 +169,12 @@ class Deploy:
             self._has_drained = False
 
     def _step_stop(self, facts: Facts) -> Ask | None:
-        """While the others go on, calls keep coming, and one snapshot is all that is of use. Else they hold them.
+        """Advance a stop, and return its next request. Unless the cluster is closing, one snapshot is enough.
 
         A stop takes a round trip even if it needs no snapshot. Suppose that VA and IR stop together, with all calls
         saved, while one of CA is on its way. Each would count on the other to go on, and no majority would save it.
 
-        It also awaits a later snapshot that a peer has asked for: a call may have come between the two.
+        A stop also awaits a later snapshot that a peer has requested, since a call may have come between the two.
         """
         saved = facts.held if can_save(facts) else facts.newest
         while True:
@@ -198,12 +198,12 @@ class Deploy:
                     return None
 
     def _awaits_calls(self, facts: Facts) -> bool:
-        """Say that IR stops, and the distant OR makes a call before it hears of that. IR's snapshot must have it."""
+        """True while a peer may still make a call that the last snapshot must have, as a distant peer may."""
         may_come = any(each.is_linked and each.report.may_call for each in facts.others)
         return may_come and facts.now_s < self._began_s + CALLS_S
 
     def _has_stalled(self, facts: Facts) -> bool:
-        """A stop goes on while a majority may still save the calls, or this replica alone.
+        """True if a stop has made no progress in time, or has neither a quorum nor a snapshot under way.
 
         No fixed time fits every state, since a snapshot of gigabytes takes minutes. So each sync counts as progress,
         and moves the deadline. Without any deadline, a hung peer would cost each stop its whole `stop_timeout_s`.
@@ -221,10 +221,10 @@ def _owes_quiet(facts: Facts) -> bool:
 
 
 def _helps_first(facts: Facts) -> bool:
-    """True if this replica asks at once for the snapshot that a peer awaits. The others wait for `AGAIN_S`.
+    """True if this replica is the one to request a peer's snapshot at once. The other voters wait for `AGAIN_S`.
 
     Say that CA awaits snapshot 4, and VA and IR both ask. They take snapshot 5, and are busy at checkpoint 6, where CA
-    replaces its unconfirmed one. So CA awaits 6, and both ask again, for ever.
+    replaces its unconfirmed snapshot. So CA awaits 6, and both ask again, for ever.
     """
     helpers = (each for each in facts.others if each.is_linked and not each.report.awaited_checkpoint)
     return all(facts.name < each.name for each in helpers)

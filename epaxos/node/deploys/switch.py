@@ -1,12 +1,12 @@
-"""When the release in force is switched. These functions are pure: `handover.py` gives them facts, and acts for them.
+"""Decides when to switch the release in force. It is pure: `handover.py` gives it facts, and acts for it.
 
-1. A voter with another release than the one in force *only votes*, and sends its calls on (`forwarding.py`).
-2. Once a majority of the voters runs one other release, the old one is *closed* in the log.
-3. The new one opens when a majority holds a snapshot from after that. So the log after that snapshot has the calls of
-   one release only. The voters that have only voted fetch it.
-4. If that snapshot fails, or that majority goes, the old release opens again.
+1. A voter whose release is not in force *only votes*, and forwards its calls (`forwarding.py`).
+2. Once a majority of the voters runs one other release, the old release is *closed* in the log.
+3. The new release opens when a majority holds a snapshot from after the close. So the log after that snapshot has the
+   calls of one release only. The voters that have only voted fetch it.
+4. If that snapshot fails, or the new release loses its majority, the old release opens again.
 
-None of this guards the state, which `machines/in_force.py` does. A fault here makes a cluster wait.
+Safety does not depend on this module, but on `machines/in_force.py`. A bug here only makes a cluster wait.
 """
 
 from collections import Counter
@@ -21,7 +21,7 @@ from epaxos.node.observe.health import AWAITS_CODE
 from epaxos.protocols.interface import NEVER
 
 AGAIN_S: Final = 5.0
-"""The time after which a failed snapshot is tried again for a switch. The calls go on meanwhile."""
+"""The pause before a snapshot that has failed is tried again for a switch. The old release's calls go on meanwhile."""
 GO_BACK: Final = "start the release that made the call at a majority of the voters, and stop them cleanly"
 
 
@@ -29,13 +29,13 @@ class Due(NamedTuple):
     """What a voter does next for the switch."""
 
     switch: bytes | None = None
-    """The argument of the switch that it proposes."""
+    """The argument of the switch that the voter should propose, or None."""
     awaited: int = 0
-    """The checkpoint whose snapshot a majority is to hold first, or 0."""
+    """The checkpoint whose snapshot a majority must hold first, or 0."""
 
 
 def majority_release(facts: Facts, own: Release) -> str:
-    """Return the hash of the release that a majority runs, if any. A voter that loads has no links, and counts."""
+    """Return the hash of the release that a majority runs, or "". A loading voter counts, although it has no links."""
     running = (each.release for each in facts.others if each.away_s is None or each.is_loading)
     counts = Counter(each.hash for each in (own, *running) if each is not None)
     return next((release for release, count in counts.items() if 2 * count > len(facts.others) + 1), "")
@@ -77,7 +77,7 @@ class Switch:
 
 
 def _after_all_calls(facts: Facts) -> int:
-    """Return the first checkpoint whose snapshot here has all calls so far."""
+    """Return the first checkpoint whose snapshot at this replica includes all calls so far."""
     if facts.is_on_disk:
         return facts.newest
     return facts.checkpoint if facts.is_saved and facts.is_writing else facts.checkpoint + 1
@@ -89,9 +89,9 @@ def usable_from(facts: Facts, in_force: InForce) -> int:
 
 
 def sought(facts: Facts, own: Release, *, takes_any: bool) -> int:
-    """At a voter that only votes: return the first checkpoint whose snapshot it is to fetch, or NEVER.
+    """At a voter that only votes: return the first checkpoint whose snapshot it should fetch, or NEVER.
 
-    While another release is in force it fetches none, since it would meet the next call and fetch again, for ever.
+    While another release is in force, it fetches nothing: it would meet the next call and fetch again, for ever.
     """
     ours = (own.hash, "") if majority_release(facts, own) == own.hash else (own.hash,)
     offers = (each.report for each in facts.others if each.is_linked and each.report.usable_from)
@@ -100,12 +100,12 @@ def sought(facts: Facts, own: Release, *, takes_any: bool) -> int:
 
 
 def runs_calls(voter: Voter) -> bool:
-    """True if a voter takes the calls that are sent on."""
+    """True if a voter accepts forwarded calls."""
     return voter.is_linked and voter.report.runs_calls and not voter.report.is_stopping
 
 
 def why_not_ready(facts: Facts, own: Release, cause: OtherCode | None) -> str:
-    """Return why a voter that runs no calls is not ready, or an empty text if it sends its calls on.
+    """Return why a voter that runs no calls is not ready, or an empty text if it can forward its calls.
 
     The voter that completes a majority is ready only after the switch. Otherwise a rolling restart could stop the last
     voter with a state before that.

@@ -63,7 +63,7 @@ class ClusterVersion:
         self.changed: Callable[[], None] = lambda: None
         """Called when `number` or `refusal_reason` has changed, before anything else runs."""
         self.is_rising = False
-        """True while some member uses a version that this replica has not durably adopted.
+        """True while a peer uses a version that this replica does not use yet, and some member may not know.
 
         Inbound connections then hold back all messages, which this replica might pass on to a previous release.
         """

@@ -21,11 +21,11 @@ from epaxos.net.frames import (
     CLOCK,
     DUPLICATE,
     EPOCH,
+    FORWARDED,
     PING,
     POLL,
     PONG,
     REACHED,
-    RELAYED,
     REPORT,
     ZSTD,
     Control,
@@ -280,8 +280,8 @@ class Inbound(Endpoint):
         if frame.raw.startswith(REPORT):
             self._on_control(Report.decode(frame.raw[len(REPORT) :]))
             return
-        if frame.raw.startswith(RELAYED):
-            self._on_control(frame.raw[len(RELAYED) :])
+        if frame.raw.startswith(FORWARDED):
+            self._on_control(frame.raw[len(FORWARDED) :])
             return
         if frame.raw.startswith(POLL):
             self._on_control(PollFrame.decode(frame.raw[len(POLL) :]))

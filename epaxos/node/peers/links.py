@@ -139,8 +139,8 @@ class Links:
         """Returns this replica's report."""
         self.reported: Callable[[], None] = lambda: None
         """Called when the report of a peer has changed."""
-        self.relayed: Callable[[Peer, bytes], None] = lambda peer, data: None
-        """Called with each frame that a peer has sent by `Peer.send_relayed`."""
+        self.forwarded: Callable[[Peer, bytes], None] = lambda peer, data: None
+        """Called with each frame that a peer has sent by `Peer.send_forwarded`."""
         self.pinged: Callable[[Peer], None] = lambda peer: None
         """Called at each ping from a peer, after the control frames and the report that came with the ping."""
         self.polls = Polls(roster)
@@ -431,7 +431,7 @@ class Links:
     def _on_control(self, peer: Peer, item: Control | Report | PollFrame | bytes) -> None:
         """Handle a report, a forwarded call or reply, a poll's frame, or a control frame from a peer."""
         if isinstance(item, bytes):
-            self.relayed(peer, item)
+            self.forwarded(peer, item)
         elif isinstance(item, PollFrame):
             self.polls.on_frame(peer, item)
         elif isinstance(item, Report):

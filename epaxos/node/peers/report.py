@@ -67,7 +67,7 @@ class Report(NamedTuple):
     runs_calls: bool = False
     """True if that release is the sender's own."""
     usable_from: int = 0
-    """The sender's first checkpoint after which all calls are of the release `in_force`. 0 if it has no snapshot."""
+    """The sender's first checkpoint after which all calls are of `in_force`. 0 if it can give no snapshot."""
     is_blank: bool = False
     """True if `machine_version` is above 1, the sender has run no command, and it has heard of no lower version."""
     expected: tuple[str, ...] = ()

@@ -20,7 +20,7 @@ from epaxos.engine.epochs.configuration import NO_MEMBER, Configuration, Member
 from epaxos.engine.epochs.link_meter import LinkMeter
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.ids import MemberId, PeerId, usual_peer_id
-from epaxos.net.frames import RELAYED, REPORT, Control, encode_control, encode_link_frame, with_checksum
+from epaxos.net.frames import FORWARDED, REPORT, Control, encode_control, encode_link_frame, with_checksum
 from epaxos.net.outbox import Outbox
 from epaxos.node.config import Address, Config
 from epaxos.node.peers.duplicates import OtherConnection
@@ -125,9 +125,9 @@ class Peer:
         if frames:
             self.outbox.put(now_us(), b"".join(map(with_checksum, frames)), always=True)
 
-    def send_relayed(self, data: bytes) -> None:
+    def send_forwarded(self, data: bytes) -> None:
         """Queue a call or a reply of `node/deploys/forwarding.py`. Like a message, it is lost if the outbox is full."""
-        self.outbox.put(now_us(), with_checksum(encode_link_frame(RELAYED, data)))
+        self.outbox.put(now_us(), with_checksum(encode_link_frame(FORWARDED, data)))
 
     def meet(self, incarnation: int) -> None:
         """Record the incarnation in the peer's hello. If it is new, close the connections to the earlier one."""

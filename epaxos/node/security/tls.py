@@ -275,6 +275,6 @@ class Tls:
 
 
 def _show_if_asked(of_key: ssl.SSLContext, end: ssl.SSLObject, server_name: str | None, _: ssl.SSLSocket) -> None:
-    """Show the certificate of `peer_key` to a client that asks for it. A client certificate is still required."""
+    """Show the certificate of `peer_key` to a client that asks for it. Any demand for a client's own stays."""
     if server_name == handshake.PEER_KEY_NAME:
         end.context = of_key

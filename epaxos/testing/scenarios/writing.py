@@ -1,6 +1,6 @@
 """Writes a scenario file from events: counterexamples of the model, recordings of the simulator.
 
-The events are those of `events.py`. They are played while they are written, so that the file can name ids after their
+The events are in `testing/events.py`. They are played while they are written, so that the file can name ids after their
 commands and show what comes of each event. A message may be delivered as often as the events say.
 """
 

@@ -143,8 +143,8 @@ async def test_a_voter_sends_on_only_so_many_calls_of_a_bounded_size(autojump_cl
     monkeypatch.setattr(forwarding, "REQUESTS_MAX", 2)
     monkeypatch.setattr(forwarding, "BYTES_MAX", 100)
     sent = []
-    silent = SimpleNamespace(name="VA", is_linked=True, inbound=None, outbound=None, send_relayed=sent.append)
-    own = forwarding.Relay(SimpleNamespace(first_incarnation=1, timeout_s=10, attached=True), print)
+    silent = SimpleNamespace(name="VA", is_linked=True, inbound=None, outbound=None, send_forwarded=sent.append)
+    own = forwarding.Forwarder(SimpleNamespace(first_incarnation=1, timeout_s=10, attached=True), print)
     monkeypatch.setattr(own, "_nearest", lambda: silent)
     with pytest.raises(epaxos.Rejected, match="too_large"):
         await own._ask("session", bytes(100))

@@ -1,4 +1,4 @@
-"""Draws a scenario as two Mermaid diagrams: its messages over time (`timeline`), and its decisions (`graph`).
+"""Draws a scenario as two Mermaid diagrams: its messages over time (`sequence`), and its decisions (`graph`).
 
 A picture shows what happens when the commands run, whatever output the file expects.
 """
