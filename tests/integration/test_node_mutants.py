@@ -78,7 +78,7 @@ MUTANTS = {
         "return ",
     ),
     "a-skip-reaches-no-script-through-another-key": (
-        "store/skipped_tries another and key",
+        "disks/skipped_tries another and key",
         "node.backup.restore",
         "changed |= writes",
         "changed |= set() if depends else writes",

@@ -30,8 +30,8 @@ from epaxos.machines.release import release_of
 from epaxos.objects import proxy
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import History, place, set_world
-from tests.support.order import draw_order_from
 from tests.support.releases import module_of
+from tests.support.task_order import draw_order_from
 
 MACHINE = """
 import json, epaxos

@@ -15,8 +15,8 @@ import epaxos
 from epaxos.node.calls import retries
 from tests.support import deploys
 from tests.support.cluster import until
-from tests.support.order import draw_order_from
 from tests.support.releases import edited, module_of
+from tests.support.task_order import draw_order_from
 
 SOURCE = """
 import dataclasses, enum, typing

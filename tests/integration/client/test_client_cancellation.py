@@ -15,8 +15,8 @@ from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.support.client_at_rest import at_rest
 from tests.support.cluster import at_step
 from tests.support.gateway import Site, ask
-from tests.support.order import draw_order_from
 from tests.support.silence import world
+from tests.support.task_order import draw_order_from
 
 __all__ = ["world"]  # the fixture
 pytestmark = pytest.mark.trio

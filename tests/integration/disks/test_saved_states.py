@@ -18,7 +18,7 @@ from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.network import VirtualNetwork
 from tests.support.backups import PATIENT, without_threads
 from tests.support.cluster import running, small
-from tests.support.order import draw_order_from
+from tests.support.task_order import draw_order_from
 from tests.support.thresholds import shrink_thresholds
 
 

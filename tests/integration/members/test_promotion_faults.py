@@ -16,8 +16,8 @@ import epaxos
 from epaxos.node.membership.change import UNDECIDED
 from tests.support.cluster import Outcomes, at_step, small, until
 from tests.support.members import join, named, start_early
-from tests.support.order import draw_order_from
 from tests.support.supervisor import insist, serving, supervised
+from tests.support.task_order import draw_order_from
 from tests.support.watchdog import note_progress
 
 TIMEOUT_MS = 1_000

@@ -7,7 +7,7 @@ timing would begin it. The disk may take any time, and a replica may lose its po
 - `scope`: what a small world holds, by name.
 - `site`: one replica with its disk, without a clock. It calls `EPaxos.step` and carries out the effects.
 - `executing`: the same with execution, for the random walks.
-- `table`: every local step is made once, however often it recurs.
+- `memo`: every local step is made once, however often it recurs.
 - `invariants`: what must hold, of each step and of everything that was sent so far.
 - `explore`: every state of a scope, breadth first.
 - `walks` and `rates`: random walks through larger scopes, biased towards recoveries.

@@ -17,9 +17,9 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from tests.search.model.invariants import Broken, Facts, Judge, check_restart
+from tests.search.model.memo import Table
 from tests.search.model.scope import Scope
 from tests.search.model.site import Crash, Deliver, Event, Move, Submit
-from tests.search.model.table import Table
 
 BITS: Final = 20
 """The bits of one replica's history in a world. Three of them fit two digits of an integer of CPython, 32

@@ -30,7 +30,7 @@ from epaxos.storage.stages import POSITION
 from epaxos.storage.volume import DirectoryVolume
 from epaxos.storage.wal_store import StoredRecords, WalStore
 from tests.search.sweep.disk import CRASHES, FAULTS, Disk, Fault
-from tests.search.sweep.model import NEWEST, RINGS, THRESHOLDS, Model
+from tests.search.sweep.expected import NEWEST, RINGS, THRESHOLDS, Model
 from tests.support.pairs import Pairs
 from tests.support.watchdog import note_progress, watched
 

@@ -13,7 +13,7 @@ from epaxos.runtime import system
 from epaxos.runtime.free_space import free_bytes, is_near_quota
 from epaxos.storage.lmdb import COPIED_SHARE
 from epaxos.storage.wal_store import WalStore
-from tests.support.table import opened
+from tests.support.lmdb_table import opened
 
 MIB = 1 << 20
 

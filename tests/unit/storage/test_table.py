@@ -12,7 +12,7 @@ import pytest
 from epaxos.errors import StorageError
 from epaxos.storage.file_check import check_file
 from epaxos.storage.records import END_OF_KEYS
-from tests.support.table import opened
+from tests.support.lmdb_table import opened
 
 
 def test_the_lmdb_file_grows_to_its_size_limit_and_then_commits_fail(tmp_path: Path) -> None:
