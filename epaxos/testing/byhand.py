@@ -42,7 +42,7 @@ from epaxos.storage.interface import BatchSeq
 from epaxos.storage.memory import MemoryDisk
 from epaxos.testing.corruption import CorruptLog, Flaw, Flaws, lose_cache, overwrite
 from epaxos.testing.invariants.probes import WatchedExecutor
-from epaxos.testing.sim.random_streams import Forks
+from epaxos.testing.sim.random_streams import RandomStreams
 
 SECRET: Final = bytes(range(16))
 """The secret of every simulated cluster."""
@@ -182,7 +182,7 @@ class ByHand:
         self.eager = eager
         self._unlinked = unlinked
         self._has_databases = databases
-        self._forks = None if chance is None else Forks(chance)
+        self._rngs = None if chance is None else RandomStreams(chance)
         self.limits = Limits.of(**{"window": window, "patience_us": 0, **limits})
         self.now_us = START_US
         self.ahead_us = [0] * n
@@ -217,7 +217,7 @@ class ByHand:
         lose_cache(self.flaws[i])
         machine = PyKv()
         machine.snapshot_version = self.snapshot_versions[i]
-        rng = random.Random(i) if self._forks is None else self._forks[f"core.{i}"]
+        rng = random.Random(i) if self._rngs is None else self._rngs[f"core.{i}"]
         preferred = None if self.preferred is None else LETTERS[self.preferred]
         build = builder(self.limits, self.retry_us, rng, preferred, eager=self.eager)
         sccs: list[SccIds] = []

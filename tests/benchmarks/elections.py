@@ -125,7 +125,7 @@ class _Run:
         """Run from the first election to the next one."""
         bench, options = self.bench, self.options
         dead = self._leader()
-        crash_us = bench.now_us + bench.forks["crash"].randrange(SECOND_US)
+        crash_us = bench.now_us + bench.rngs["crash"].randrange(SECOND_US)
         for site in range(bench.n):
             key = _keys(site)
             bench.open_loop(site, rate_per_s=options.rate_per_s, from_us=bench.now_us, until_us=crash_us, key=key)

@@ -121,9 +121,9 @@ class _Run:
     def outcome(self) -> tuple[list[Orphan], int]:
         """Return the orphans, and the number of commands of live sites that were never answered."""
         bench, options = self.bench, self.options
-        crash_us = LINKS_UP_US + LOADED_US + bench.forks["crash"].randrange(SECOND_US)
+        crash_us = LINKS_UP_US + LOADED_US + bench.rngs["crash"].randrange(SECOND_US)
         for site in range(bench.n):
-            key = _keys(options, site, bench.forks[f"keys.{site}"])
+            key = _keys(options, site, bench.rngs[f"keys.{site}"])
             until_us = crash_us + LOADED_US
             bench.open_loop(site, rate_per_s=options.rate_per_s, from_us=LINKS_UP_US, until_us=until_us, key=key)
         bench.run_until(crash_us)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.conftest import WITHIN_S
 from tests.mutants.by_seeds import process
+from tests.support.modules import MODULES
 
 RUN = """
 import json, runpy, sys, pytest
@@ -780,6 +781,11 @@ MUTANTS = {
     ),
 }
 """Name -> (the file and a part of the name of the test, module, right text, wrong text)."""
+
+
+def test_every_mutant_of_the_node_fits_the_code() -> None:
+    counts = {name: MODULES[f"epaxos.{each[1]}"].read_text().count(each[2]) for name, each in MUTANTS.items()}
+    assert {name: count for name, count in counts.items() if count != 1} == {}
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from epaxos.protocols.registry import BASELINES
 from epaxos.testing.scenarios.arguments import ScenarioError
 from epaxos.testing.scenarios.files import differences
 from epaxos.testing.sim.faults import draw
-from epaxos.testing.sim.random_streams import Forks
+from epaxos.testing.sim.random_streams import RandomStreams
 from tests.mutants import search
 from tests.mutants.by_seeds import MUTANTS, Mutant, run_mutant, scenario_under
 from tests.search.cli import run
@@ -37,7 +37,9 @@ def test_a_mutant_dies(mutant: Mutant) -> None:
     assert found.killed_by is not None, f"{mutant.name} lived through {found.seeds} seeds or walks: {mutant.story}"
     assert found.seed is not None
     if mutant.invariant:
-        played = sum(set(mutant.needs) <= set(draw(Forks(seed), mutant.n).kinds) for seed in range(found.seed + 1))
+        played = sum(
+            set(mutant.needs) <= set(draw(RandomStreams(seed), mutant.n).kinds) for seed in range(found.seed + 1)
+        )
         assert found.killed_by.startswith(f"{mutant.invariant}:") and played <= 100
 
 

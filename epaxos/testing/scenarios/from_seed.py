@@ -20,7 +20,7 @@ from epaxos.testing.scenarios.writing import write_scenario
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.event_trace import EventTrace
 from epaxos.testing.sim.hooks import WorkloadHooks
-from epaxos.testing.sim.random_streams import Forks
+from epaxos.testing.sim.random_streams import RandomStreams
 from epaxos.testing.sim.seeds import run_seed
 from epaxos.testing.sim.shrinking import Shrunk
 from epaxos.testing.sim.world import KV, Play
@@ -77,7 +77,7 @@ def recorded_script(
     """Return a seed as events on a cluster by hand, with all disks and turns held."""
     recorded, without = EventTrace(), (*without, *_NOT_BY_HAND)
     run_seed(seed, protocol=protocol, n=n, play=play, without=without, commands=commands, event_trace=recorded)
-    swarm = faults.draw(Forks(seed), n, frozenset(without))
+    swarm = faults.draw(RandomStreams(seed), n, frozenset(without))
     settings = {
         **USUAL,
         "n": n,
@@ -87,11 +87,11 @@ def recorded_script(
         "eager": swarm.eager,
         "unlinked": True,
         "chance": seed,
-        "options": faults.options(Forks(seed)["options"], spec_of(protocol), n, swarm.kinds),
+        "options": faults.options(RandomStreams(seed)["options"], spec_of(protocol), n, swarm.kinds),
         **swarm.limits.numbers(),
     }
     held: list[events.Event] = [*map(events.HoldDisk, range(n)), *map(events.HoldTurns, range(n))]
-    keys = play.make_commands(Forks(seed)["workload.commands"]).keys
+    keys = play.make_commands(RandomStreams(seed)["workload.commands"]).keys
     return Script(settings, [*held, *recorded.events[: recorded.first_epoch]], recorded.calls, keys)
 
 

@@ -25,7 +25,7 @@ class Amnesia:
     def __init__(self, clients: Clients, crash: Callable[[Node], None]) -> None:
         self._clients, self._crash = clients, crash
         self._world = clients.world
-        self._rng = clients.world.forks["amnesia"]
+        self._rng = clients.world.rngs["amnesia"]
         self._victim: Node | None = None
         """The replica whose disk hangs."""
         self._parity = 0

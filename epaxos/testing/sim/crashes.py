@@ -10,7 +10,7 @@ from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.registry import all_messages
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.cluster import SimCluster
-from epaxos.testing.sim.random_streams import Forks, between, chance, log_between, pick
+from epaxos.testing.sim.random_streams import RandomStreams, between, chance, log_between, pick
 from epaxos.testing.sim.simulated_node import Node
 
 INJECTIONS_MAX: Final = 2
@@ -40,12 +40,12 @@ def said(message: Message) -> str:
 class Doom:
     """The fatal types of one run, for one kind of fault. Each type is drawn when it is first seen, however rare it is.
 
-    `name` is that of its forks.
+    `name` is that of its rngs.
     """
 
-    def __init__(self, forks: Forks, name: str) -> None:
-        self.rng = forks[name]
-        self._forks = forks
+    def __init__(self, rngs: RandomStreams, name: str) -> None:
+        self.rng = rngs[name]
+        self._rngs = rngs
         self._name = name
         self._odds: dict[str, float] = {}
         """For each type of message or event, the chance that a replica dies right after one."""
@@ -55,7 +55,7 @@ class Doom:
         """True if this replica dies after this message or event."""
         odds = self._odds.get(what)
         if odds is None:
-            rng = self._forks[f"{self._name}.{what}"]
+            rng = self._rngs[f"{self._name}.{what}"]
             odds = self._odds[what] = log_between(rng, 50, 1_000) / 1_000 if chance(rng, 0.3) else 0.0
         return odds > 0.0 and chance(self.rng, odds)
 
@@ -72,7 +72,7 @@ class Aimed:
         self._cluster = cluster
         self._injected = injected
         self._crash = crash
-        self._rng = rng = cluster.forks["aimed"]
+        self._rng = rng = cluster.rngs["aimed"]
         kinds = cluster.swarm.kinds
         self._hot_odds = pick(rng, (0.15, 0.3, 0.6)) if faults.HOT_KEY in kinds else 0.0
         self._snapshot_odds = pick(rng, (0.2, 0.5)) if faults.UNCONFIRMED in kinds else 0.0

@@ -55,7 +55,7 @@ class Operator:
     def __init__(self, cluster: SimCluster, clients: Clients) -> None:
         self._cluster = cluster
         self._clients = clients
-        self._rng = rng = cluster.forks["changes"]
+        self._rng = rng = cluster.rngs["changes"]
         self._proposals: list[_Proposal] = []
         swarm = cluster.swarm
         self._wanted = between(rng, CHANGES_MIN, CHANGES_MAX)
@@ -86,7 +86,7 @@ class Operator:
             f"{cluster.now_us} {node.incarnation} proposes {following.epoch} {following.protocol} {following.names}"
         )
         deadline_us = node.mono_us(cluster.now_us + log_between(rng, *self._clients.deadlines_us))
-        if chance(cluster.forks["preflight"], CHECKED):
+        if chance(cluster.rngs["preflight"], CHECKED):
             self._ask(node, following)
             node.put(Change(proposal, following, deadline_us, node.mono_us(cluster.now_us)))
         else:

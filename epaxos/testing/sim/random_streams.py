@@ -1,6 +1,6 @@
 """Named generators of random numbers, all from one seed.
 
-Forks are independent of each other and of the order in which they are created. A new draw in one ("disk") leaves the
+Streams are independent of each other and of the order in which they are created. A new draw in one ("disk") leaves the
 others ("net", "clock", "workload", "faults", "core.0" …) as they were, so a change of the fault model does not change
 every seed.
 """
@@ -10,19 +10,19 @@ from collections.abc import Sequence
 from random import Random
 
 
-class Forks:
+class RandomStreams:
     """Generators by name, all from one seed. The same name always gives the same generator, in its current state."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        self._forks: dict[str, Random] = {}
+        self._streams: dict[str, Random] = {}
 
     def __getitem__(self, name: str) -> Random:
-        fork = self._forks.get(name)
-        if fork is None:
+        stream = self._streams.get(name)
+        if stream is None:
             digest = hashlib.blake2b(f"{self.seed}/{name}".encode(), digest_size=16).digest()
-            fork = self._forks[name] = Random(int.from_bytes(digest, "little"))
-        return fork
+            stream = self._streams[name] = Random(int.from_bytes(digest, "little"))
+        return stream
 
 
 def chance(rng: Random, probability: float) -> bool:

@@ -37,7 +37,7 @@ from epaxos.testing.sim.epochs import WatchedEpoch
 from epaxos.testing.sim.event_trace import EventTrace
 from epaxos.testing.sim.faults import COMMITTED_VIEW, DAMAGE, DATABASE, Swarm
 from epaxos.testing.sim.processors import Processors
-from epaxos.testing.sim.random_streams import Forks, between, chance, pick
+from epaxos.testing.sim.random_streams import RandomStreams, between, chance, pick
 from epaxos.testing.sim.trace import Trace
 from epaxos.testing.tolerated import Tolerated
 
@@ -106,7 +106,7 @@ class Surroundings(Interface):
     founding: Configuration
     build: Factory
     make_machine: Callable[[], BatchMachine]
-    forks: Forks
+    rngs: RandomStreams
     swarm: Swarm
     trace: Trace
     event_trace: EventTrace | None
@@ -194,8 +194,8 @@ class Node:
         self._swarm = world.swarm
         self._turn_us = world.swarm.turn_us
         self._inputs_max = world.swarm.inputs_max
-        self._disk_rng = world.forks["disk"]
-        self._clock_rng = world.forks["clock"]
+        self._disk_rng = world.rngs["disk"]
+        self._clock_rng = world.rngs["clock"]
         self._inbox: list[Input] = []
         self._unread: list[Receive] | None = None
         """The messages that have arrived while the engine takes none; None while it does."""
@@ -280,7 +280,7 @@ class Node:
             )
         if DATABASE in swarm.kinds:
             self.database = self.database or WatchedDatabase(
-                world.forks[f"database.{self.me}"], world.watch, commits_before_view=COMMITTED_VIEW in swarm.kinds
+                world.rngs[f"database.{self.me}"], world.watch, commits_before_view=COMMITTED_VIEW in swarm.kinds
             )
             self.database.open(incarnation, self.machine)
         self.engine = Engine(
@@ -317,7 +317,7 @@ class Node:
         config = config._replace(election_round_trips=swarm.limits.election_round_trips)
         is_first = configuration.protocol == world.founding.protocol
         build = world.build if is_first else spec_of(configuration.protocol).build
-        protocol, executor = build(config, world.forks[f"core.{self.me}"], log)
+        protocol, executor = build(config, world.rngs[f"core.{self.me}"], log)
         incarnation = Incarnation(lane, self.incarnation.number)
         received = world.received if is_first else lambda *_: None
         returned = None if configuration.protocol in PROTOCOLS else self._on_foreign_step

@@ -18,7 +18,7 @@ class Stalls:
     def __init__(self, clients: Clients, crash: Callable[[Node, int], None]) -> None:
         self._clients, self._crash = clients, crash
         self._world = world = clients.world
-        self._rng = world.forks["stalls"]
+        self._rng = world.rngs["stalls"]
         self._hop_us = max(map(max, world.swarm.delay_us)) + world.swarm.turn_us + world.swarm.sync_us
         self._stalls: dict[Incarnation, range] = {}
         """The times of each incarnation's last stall."""

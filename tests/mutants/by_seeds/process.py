@@ -98,13 +98,13 @@ def _play(task: dict[str, Any]) -> Play:
 
 def _seeds(task: dict[str, Any], first: int, last: int) -> Verdict:
     from epaxos.testing.sim.faults import draw
-    from epaxos.testing.sim.random_streams import Forks
+    from epaxos.testing.sim.random_streams import RandomStreams
     from epaxos.testing.sim.seeds import run_seed, spare_collector
 
     spare_collector()
     play = _play(task)
     for seed in range(first, last + 1):
-        if task["needs"] and not set(task["needs"]) <= set(draw(Forks(seed), task["n"]).kinds):
+        if task["needs"] and not set(task["needs"]) <= set(draw(RandomStreams(seed), task["n"]).kinds):
             continue
         result = run_seed(seed, protocol=task["protocol"], n=task["n"], play=play)
         # A replica may stop for the bug before the chosen invariant has seen it. The search then goes on.

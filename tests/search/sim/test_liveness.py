@@ -21,7 +21,7 @@ from epaxos.testing.sim.cluster import SimCluster
 from epaxos.testing.sim.damage import Damage
 from epaxos.testing.sim.loads.registry import LOADS
 from epaxos.testing.sim.network import Network, size_bytes
-from epaxos.testing.sim.random_streams import Forks
+from epaxos.testing.sim.random_streams import RandomStreams
 from epaxos.testing.sim.seeds import SeedResult, run_seed
 from epaxos.testing.tolerated import Tolerated
 
@@ -52,12 +52,12 @@ pytestmark = pytest.mark.slow
 
 
 def seeds_with_only(kind: str, protocol: str) -> Iterator[SeedResult]:
-    seeds = (seed for seed in count() if kind in faults.draw(Forks(seed), 3).kinds)
+    seeds = (seed for seed in count() if kind in faults.draw(RandomStreams(seed), 3).kinds)
     return (run_seed(seed, protocol=protocol, n=3, without=faults.KINDS.keys() - {kind}) for seed in islice(seeds, 20))
 
 
 def test_a_simulated_narrow_link_queues_messages_and_drops_them_when_the_queue_is_full() -> None:
-    calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
+    calm = faults.draw(RandomStreams(0), 2, frozenset(faults.KINDS))
     swarm = replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000, queue_bytes=150)
     network = Network(2, swarm, Random(0))
     assert [network.arrivals(0, 1, 0, "any", 100) for _ in range(3)] == [(107,), (207,), ()]
@@ -67,7 +67,7 @@ def test_a_simulated_narrow_link_queues_messages_and_drops_them_when_the_queue_i
 
 
 def test_targeted_loss_drops_one_type_of_message_on_one_link_until_the_faults_end() -> None:
-    calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
+    calm = faults.draw(RandomStreams(0), 2, frozenset(faults.KINDS))
     network = Network(2, replace(calm, targeted_loss={("Commit", 0, 1): 1.0}), Random(0))
     assert not network.arrivals(0, 1, 0, "Commit", 0)
     assert network.arrivals(0, 1, 0, "Accept", 0)
@@ -105,7 +105,7 @@ def test_the_simulator_catches_a_snapshot_that_is_sent_never_or_many_times(
 
 def test_the_simulator_loses_no_fetched_snapshot_after_the_faults_have_ended() -> None:
     kinds = {faults.LOST_WRITES, faults.LARGE_STATE}
-    seeds = (seed for seed in count() if kinds <= set(faults.draw(Forks(seed), 3).kinds))
+    seeds = (seed for seed in count() if kinds <= set(faults.draw(RandomStreams(seed), 3).kinds))
     runs = (run_seed(seed, protocol="raft", n=3) for seed in islice(seeds, 20))
     assert next(result for result in runs if result.installed or result.violations).violations == ()
 
@@ -142,7 +142,9 @@ def test_the_operator_also_pauses_the_next_leader_if_that_is_damaged() -> None:
     """Two of four voters are damaged, and lead one after the other. Too few seeds come to that to pin one."""
     nodes = [Mock(me=me, withheld={b"record"}, **{"engine.epoch": 0}) for me in range(4)]
     epoch = Mock(lanes=range(4), configuration=Configuration.founding("paxos", "ABCD"))
-    cluster = Mock(nodes=nodes, epochs={0: epoch}, now_us=0, forks=Forks(0), **{"latest.epoch": 0, "swarm.kinds": ()})
+    cluster = Mock(
+        nodes=nodes, epochs={0: epoch}, now_us=0, rngs=RandomStreams(0), **{"latest.epoch": 0, "swarm.kinds": ()}
+    )
     damage = Damage(cluster)
     outcomes = []
     for leader in 0, 1, 0:
@@ -170,7 +172,7 @@ def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> Non
 
 
 def test_a_throttled_simulated_link_sends_slowly_until_the_throttle_ends() -> None:
-    calm = faults.draw(Forks(0), 2, frozenset(faults.KINDS))
+    calm = faults.draw(RandomStreams(0), 2, frozenset(faults.KINDS))
     network = Network(2, replace(calm, delay_us=((0, 7), (7, 0)), jitter=0.0, bytes_per_s=1_000_000), Random(0))
     network.throttle(0, 1, 1_500)
     assert [network.arrivals(0, 1, 0, "any", 100) for _ in range(3)] == [(1_007,), (1_557,), (1_657,)]

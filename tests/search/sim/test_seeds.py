@@ -22,7 +22,7 @@ from epaxos.testing.sim.damage import Damage
 from epaxos.testing.sim.faults import KINDS, KINDS_MIN, draw
 from epaxos.testing.sim.loads.registry import LOAD_MIX, LOADS
 from epaxos.testing.sim.loads.workload import COMMANDS_MIN
-from epaxos.testing.sim.random_streams import Forks
+from epaxos.testing.sim.random_streams import RandomStreams
 from epaxos.testing.sim.seeds import MIX, SeedResult, Setting, play_of, replay_with, run_seed, run_seeds, setting
 from epaxos.testing.sim.shrinking import shrink
 from epaxos.testing.sim.summary import Summary
@@ -72,12 +72,12 @@ def test_the_number_of_a_seed_says_what_it_runs() -> None:
 def test_the_mix_has_every_protocol_with_every_load_and_flexible_quorums() -> None:
     seeds = range(len(MIX) * len(LOAD_MIX))
     assert {(setting(seed).protocol, play_of(seed).name) for seed in seeds} == set(product(PROTOCOLS, LOAD_MIX))
-    drawn = ((setting(seed), draw(Forks(seed), setting(seed).n).kinds) for seed in seeds)
+    drawn = ((setting(seed), draw(RandomStreams(seed), setting(seed).n).kinds) for seed in seeds)
     assert sum(n > 3 and PROTOCOLS[name].is_flexible and faults.QUORUMS in kinds for (name, n), kinds in drawn) > 20
 
 
 def test_seeds_shrink_every_internal_limit() -> None:
-    drawn = [draw(Forks(seed), 3).limits.internal for seed in range(100)]
+    drawn = [draw(RandomStreams(seed), 3).limits.internal for seed in range(100)]
     for name, shipped in InternalLimits()._asdict().items():
         most = 98 if name == "distant_reserved_slots" else 70  # see `_reserving`
         assert 10 < sum(getattr(each, name) < shipped for each in drawn) < most, f"{name}: see `_SMALL` in faults.py"
@@ -86,7 +86,7 @@ def test_seeds_shrink_every_internal_limit() -> None:
 def test_a_hot_key_reaches_the_recovery_of_the_core_often(monkeypatch: pytest.MonkeyPatch) -> None:
     recoveries = Mock(wraps=verdict._unanimous)
     monkeypatch.setattr(verdict, "_unanimous", recoveries)
-    seeds = list(islice((seed for seed in count() if faults.HOT_KEY in draw(Forks(seed), 3).kinds), 12))
+    seeds = list(islice((seed for seed in count() if faults.HOT_KEY in draw(RandomStreams(seed), 3).kinds), 12))
     assert [each for seed in seeds for each in run_seed(seed, n=3).violations] == []
     assert recoveries.call_count >= len(seeds)
 
@@ -134,7 +134,7 @@ def test_a_replica_with_a_tiny_window_gets_time_for_the_nops_that_it_lacks() -> 
 
 
 def test_a_late_repair_gets_more_time_only_if_a_pin_holds_it_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    damaging = (seed for seed in count(1) if faults.DAMAGE in draw(Forks(seed), 3).kinds)
+    damaging = (seed for seed in count(1) if faults.DAMAGE in draw(RandomStreams(seed), 3).kinds)
     seed = next(seed for seed in damaging if run_seed(seed, n=3).notes.get("data_repaired"))
     monkeypatch.setattr(Repair, "_end", Mock())
     monkeypatch.setattr(Pins, "hold", Mock())
@@ -149,12 +149,12 @@ def test_a_counter_of_commands_in_flight_that_leaks_fails_the_run(monkeypatch: p
 
 
 def test_damage_often_hits_the_same_record_again() -> None:
-    damaged = [kinds for seed in range(400) if faults.DAMAGE in (kinds := draw(Forks(seed), 3).kinds)]
+    damaged = [kinds for seed in range(400) if faults.DAMAGE in (kinds := draw(RandomStreams(seed), 3).kinds)]
     assert sum(faults.AGAIN in kinds for kinds in damaged) > len(damaged) / 3
 
 
 def test_swarms_differ_and_reach_every_kind() -> None:
-    swarms = [draw(Forks(seed), 5) for seed in range(300)]
+    swarms = [draw(RandomStreams(seed), 5) for seed in range(300)]
     assert {kind for swarm in swarms for kind in swarm.kinds} == set(KINDS)
     assert {len(swarm.kinds) for swarm in swarms} >= set(range(KINDS_MIN + 1, len(KINDS) * 2 // 3))
     assert {swarm.limits.window for swarm in swarms} >= {1, 1024}
@@ -163,10 +163,10 @@ def test_swarms_differ_and_reach_every_kind() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_leaving_out_a_kind_leaves_the_others_as_they_were(seed: int) -> None:
-    whole = draw(Forks(seed), 5)
+    whole = draw(RandomStreams(seed), 5)
     # Changes add replicas and time, and other kinds depend on the last two.
     for kind in set(whole.kinds) - faults.CHANGES - {faults.DATABASE, faults.DAMAGE}:
-        less = draw(Forks(seed), 5, frozenset({kind}))
+        less = draw(RandomStreams(seed), 5, frozenset({kind}))
         assert less.kinds == tuple(other for other in whole.kinds if other != kind)
         assert less.fault_schedule == tuple(fault for fault in whole.fault_schedule if fault.kind != kind)
         assert (less.fault_us, less.retry_us) == (whole.fault_us, whole.retry_us)
@@ -186,7 +186,7 @@ def test_a_failing_seed_shrinks_to_the_faults_and_commands_that_matter() -> None
 
 
 def test_the_replay_of_a_run_without_changes_of_epoch_has_none_either() -> None:
-    seed = next(each for each in count() if faults.MEMBERS in draw(Forks(each), 3).kinds)
+    seed = next(each for each in count() if faults.MEMBERS in draw(RandomStreams(each), 3).kinds)
     play = KV._replace(changes=False)
     fixed = run_seed(seed, n=3, play=play, commands=20)
     words = replay_with(seed, "epaxos", 3, play).split()

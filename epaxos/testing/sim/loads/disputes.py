@@ -108,7 +108,7 @@ class _Disputes(WorkloadHooks):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._rng = world.forks["disputes"]
+        self._rng = world.rngs["disputes"]
         self._do_results_differ = world.n > 1 and chance(self._rng, 0.75)
         self._newest = _Total()
         """The machine of the replica that has started last."""

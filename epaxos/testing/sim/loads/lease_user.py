@@ -17,7 +17,7 @@ from epaxos.testing.invariants.common.read_leases import reads_locally
 from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import Swarm
 from epaxos.testing.sim.loads.workload import Clients, Commands
-from epaxos.testing.sim.random_streams import Forks, between, chance, pick
+from epaxos.testing.sim.random_streams import RandomStreams, between, chance, pick
 from epaxos.testing.sim.simulated_node import Node
 
 DRIFT_PPM: Final = 120_000
@@ -33,12 +33,12 @@ _RANDOM_READS: Final = 40
 _PIPELINES: Final = 3
 
 
-def leased_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
+def leased_swarm(rngs: RandomStreams, n: int, without: frozenset[str]) -> Swarm:
     """Return the swarm of a seed with leases. They need the newest cluster version."""
-    rng = forks["leases.swarm"]
+    rng = rngs["leases.swarm"]
     share = pick(rng, (0.0, 0.7, 0.9, 0.9))
     left_out = {kind for kind in (faults.KINDS if chance(rng, 0.3) else _HARSH) if chance(rng, share)}
-    swarm = faults.draw(forks, n, without | left_out | {faults.UPGRADE})
+    swarm = faults.draw(rngs, n, without | left_out | {faults.UPGRADE})
     times = max(1, min(4, 60 * max(map(max, swarm.delay_us)) // swarm.fault_us))
     internal = swarm.limits.internal._replace(return_leases=pick(rng, (1, 2)), return_epoch_us=swarm.fault_us // 4)
     drifts = [pick(rng, (-DRIFT_PPM, 0, DRIFT_PPM)) for _ in swarm.clock_ppm]
@@ -79,7 +79,7 @@ class LeaseUser:
     def __init__(self, clients: Clients, commands: Commands) -> None:
         self._clients, self._commands = clients, commands
         self._world = world = clients.world
-        self._rng = rng = world.forks["leases"]
+        self._rng = rng = world.rngs["leases"]
         self._reads_left = _READS
         table = draw_table(rng, world.swarm, world.founding.names)
         self._lease_us = table.lease_us

@@ -70,7 +70,7 @@ class Merger:
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
-        self._rng = clients.world.forks["workload.merger"]
+        self._rng = clients.world.rngs["workload.merger"]
         self._waiting: dict[Incarnation, list[Member]] = {}
         self._extra = _COMMANDS
 

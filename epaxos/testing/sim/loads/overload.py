@@ -22,7 +22,7 @@ from epaxos.testing.sim import faults
 from epaxos.testing.sim.faults import Swarm
 from epaxos.testing.sim.loads.workload import Clients
 from epaxos.testing.sim.network import THROTTLE
-from epaxos.testing.sim.random_streams import Forks, between, chance, pick
+from epaxos.testing.sim.random_streams import RandomStreams, between, chance, pick
 
 SECOND_US: Final = 1_000_000
 WRITES_PER_S: Final = 12
@@ -39,9 +39,9 @@ TRIGGERS: Final = ("burst", "spike", "dip", "narrow", "freeze", "syncs")
 """More writes at all sites, or at one; slower links everywhere, or between two sites; a frozen replica; slow disks."""
 
 
-def calm_swarm(forks: Forks, n: int, without: frozenset[str]) -> Swarm:
+def calm_swarm(rngs: RandomStreams, n: int, without: frozenset[str]) -> Swarm:
     """Return the swarm of a seed with an overload: distant replicas as they ship, and no other fault."""
-    rng, swarm = forks["overload.swarm"], faults.draw(forks, n, frozenset(faults.KINDS))
+    rng, swarm = rngs["overload.swarm"], faults.draw(rngs, n, frozenset(faults.KINDS))
     delays_us = {frozenset(pair): between(rng, 15_000, 60_000) for pair in permutations(range(n), 2)}
     return replace(
         swarm,
@@ -67,7 +67,7 @@ class Overload:
     def __init__(self, clients: Clients, end: Callable[[], None]) -> None:
         self._clients, self._end = clients, end
         self._world = world = clients.world
-        self._rng = rng = world.forks["overload"]
+        self._rng = rng = world.rngs["overload"]
         self.trigger = pick(rng, TRIGGERS)
         self._share = pick(rng, (0.4, 0.6))
         """How much of the busiest link the steady load fills."""

@@ -25,7 +25,7 @@ class StaleReader:
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
-        self._rng = clients.world.forks["workload.stale"]
+        self._rng = clients.world.rngs["workload.stale"]
         self._later()
 
     def _later(self) -> None:
@@ -94,7 +94,7 @@ class Poller:
     def __init__(self, clients: Clients, commands: Commands) -> None:
         self._clients = clients
         self._commands = commands
-        self._rng = clients.world.forks["workload.polling"]
+        self._rng = clients.world.rngs["workload.polling"]
         self._left = _WRITES
 
     def asked(self, call: Call) -> None:

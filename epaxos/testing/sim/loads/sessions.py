@@ -142,7 +142,7 @@ class SessionClient:
     def __init__(self, clients: Clients, number: int, merger: Merger | None) -> None:
         self.clients = clients
         self._merger = merger
-        self.rng = clients.world.forks[f"workload.session.{number}"]
+        self.rng = clients.world.rngs[f"workload.session.{number}"]
         self._fifo = chance(self.rng, 0.3)
         self._depth = between(self.rng, 1, 6)
         self._session: SessionId | None = None
