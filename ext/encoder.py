@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """The encoder of values. One pass gives the CBOR of a value and its digest.
 
 The bytes keep the order of every dict. The digest ignores it, and that of sets and fields, since calls that commute

@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """Writes and reads the frames of messages. `epaxos/net/frames.py` has their format, and the control frames."""
 
 from typing import Any, NamedTuple

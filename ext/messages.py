@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """The codec of messages, and the checks of their frequent kinds of fields. `epaxos/messages.py` declares them."""
 
 from collections.abc import Callable, Sequence

@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """The loops over packed commands: over their entries for `epaxos/packing.py`, and over their arguments and results."""
 
 from collections.abc import Iterable, Sequence

@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """The loops over the records of a write batch. `epaxos/storage/wal.py` has the format that they write."""
 
 import cython

@@ -1,5 +1,4 @@
-# cython: boundscheck=False, wraparound=False, cdivision=True
-# cython: binding=False, auto_pickle=False, infer_types=True
+# cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
 """The parser of the Redis protocol: bytes in, packed commands and other items out.
 
 A parser keeps an incomplete command and continues where it stopped, so it looks at no byte twice. Of a command over a

@@ -1,4 +1,4 @@
-# cython: infer_types=True, cdivision=True, binding=False, auto_pickle=False
+# cython: infer_types=True, cdivision=True
 """`scc.py` and its tables as one extension, so that the calls between them are calls of C."""
 
 from raw cimport U64, Octets, Void, Words, load, octets, prefetch, ssize, u64, words

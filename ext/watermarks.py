@@ -1,4 +1,3 @@
-# cython: binding=False, auto_pickle=False
 """The sets of decided and of executed ids. Every instance passes through several of them."""
 
 import cython
