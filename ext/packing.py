@@ -69,36 +69,46 @@ _SIP_2 = cython.declare(u64, 0x6C7967656E657261)
 _SIP_3 = cython.declare(u64, 0x7465646279746573)
 
 
+@cython.cfunc
+@cython.inline
+@cython.exceptval(check=False)
+def _absorb(state: tuple[u64, u64, u64, u64], word: u64) -> tuple[u64, u64, u64, u64]:
+    """Return the state of SipHash after a word and its two rounds."""
+    v0: u64
+    v1: u64
+    v2: u64
+    v3: u64
+    v0, v1, v2, v3 = state
+    v3 ^= word
+    for _ in range(2):
+        v0 = (v0 + v1) & U64
+        v1 = (v1 << 13 | v1 >> 51) & U64 ^ v0
+        v0 = (v0 << 32 | v0 >> 32) & U64
+        v2 = (v2 + v3) & U64
+        v3 = (v3 << 16 | v3 >> 48) & U64 ^ v2
+        v0 = (v0 + v3) & U64
+        v3 = (v3 << 21 | v3 >> 43) & U64 ^ v0
+        v2 = (v2 + v1) & U64
+        v1 = (v1 << 17 | v1 >> 47) & U64 ^ v2
+        v2 = (v2 << 32 | v2 >> 32) & U64
+    return v0 ^ word, v1, v2, v3
+
+
 def siphash(secret: Octets, source: Octets, at: ssize, size: ssize) -> u64:
     """Return SipHash-2-4 (Aumasson and Bernstein, 2012) of `size` bytes, under a secret of `SECRET_BYTES`."""
-    v0: u64 = load(secret, 0, 8) ^ _SIP_0
-    v1: u64 = load(secret, 8, 8) ^ _SIP_1
-    v2: u64 = load(secret, 0, 8) ^ _SIP_2
-    v3: u64 = load(secret, 8, 8) ^ _SIP_3
+    low: u64 = load(secret, 0, 8)
+    high: u64 = load(secret, 8, 8)
+    state: tuple[u64, u64, u64, u64] = low ^ _SIP_0, high ^ _SIP_1, low ^ _SIP_2, high ^ _SIP_3
+    for i in range(size >> 3):
+        state = _absorb(state, load(source, at + 8 * i, 8))
     last: u64 = size & 0xFF
     last <<= 56
     for i in range(size & 7):
         last |= load(source, at + (size & ~7) + i, 1) << 8 * i
-    # Two rounds for each whole word, two for the last bytes with the length, and four without a word.
-    words: ssize = size >> 3
-    for step in range(words + 3):
-        word: u64 = load(source, at + 8 * step, 8) if step < words else last if step == words else 0
-        if step == words + 1:
-            v2 ^= 0xFF
-        v3 ^= word
-        for _ in range(2):
-            v0 = (v0 + v1) & U64
-            v1 = (v1 << 13 | v1 >> 51) & U64 ^ v0
-            v0 = (v0 << 32 | v0 >> 32) & U64
-            v2 = (v2 + v3) & U64
-            v3 = (v3 << 16 | v3 >> 48) & U64 ^ v2
-            v0 = (v0 + v3) & U64
-            v3 = (v3 << 21 | v3 >> 43) & U64 ^ v0
-            v2 = (v2 + v1) & U64
-            v1 = (v1 << 17 | v1 >> 47) & U64 ^ v2
-            v2 = (v2 << 32 | v2 >> 32) & U64
-        v0 ^= word
-    return v0 ^ v1 ^ v2 ^ v3
+    state = _absorb(state, last)
+    state = state[0], state[1], state[2] ^ 0xFF, state[3]
+    state = _absorb(_absorb(state, 0), 0)
+    return state[0] ^ state[1] ^ state[2] ^ state[3]
 
 
 @cython.ccall
