@@ -25,13 +25,14 @@ from heapq import heappop, heappush
 
 import cython
 
-from epaxos.command import Batch, Nop, Payload
+from epaxos.command import NOP, Batch, Payload
 from epaxos.ids import Frontier, InstanceId, Vector
+from epaxos.packing import count_commands
 from epaxos.protocols.execution.interface import GAPS_MAX, SccIds
 from epaxos.protocols.interface import Order
 
 if not cython.compiled:
-    from epaxos._ext.raw import ssize, u64
+    from epaxos._ext.raw import ssize, u64, unnamed
     from epaxos._ext.tables.nodes import EXECUTED, PARKED, READY, UNDECIDED, Node, WaitList
     from epaxos._ext.tables.nodes_by_key import SlotList
     from epaxos._ext.tables.touch import IN_BATCH, Touch
@@ -186,7 +187,7 @@ class GraphExecutor:
     def contended(self, packed: bytes) -> bytes:
         """Return a byte for each command in `packed`: 1 if it conflicts with a known, unexecuted instance, else 0."""
         touch = Touch(packed, 0)
-        flags = bytearray(touch.commands)
+        flags = bytearray(count_commands(packed))
         command = -1
         for entry in range(touch.count):
             command += touch.begins_command(entry)
@@ -207,11 +208,12 @@ class GraphExecutor:
     @cython.exceptval(-1)
     def _take_decision(self, id_: InstanceId, payload: Payload, order: Order) -> cython.bint:
         """Record a decision, unless it is a repeated one. Return True if the instance has executed without a walk."""
-        lane: ssize = id_.lane
-        node: Node | None = self._nodes[lane].get(id_.slot)
-        if self._executed.has(lane, id_.slot) or (node is not None and node.state != UNDECIDED):
+        lane: ssize
+        _, slot, lane = unnamed(id_)
+        node: Node | None = self._nodes[lane].get(slot)
+        if self._executed.has(lane, slot) or (node is not None and node.state != UNDECIDED):
             return False
-        if isinstance(payload, Nop):
+        if payload is NOP:
             self._execute(id_, node)
             return True
         deps = self._check_vector(order)
@@ -249,8 +251,9 @@ class GraphExecutor:
         if node is not None:
             self._settle(node, EXECUTED)
             self._remove(node)
-        self._executed.add(id_.lane, id_.slot)
-        self._became_known(id_.lane, id_.slot)
+        _, slot, lane = unnamed(id_)
+        self._executed.add(lane, slot)
+        self._became_known(lane, slot)
 
     @cython.cfunc
     def _settle(self, node: Node, state: ssize) -> None:

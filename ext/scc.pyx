@@ -1,7 +1,7 @@
 # cython: infer_types=True, cdivision=True
 """`scc.py` and its tables as one extension, so that the calls between them are calls of C."""
 
-from raw cimport U64, Octets, Void, Words, load, octets, prefetch, ssize, u64, words
+from epaxos._ext.raw cimport U64, Octets, Void, Words, octets, prefetch, ssize, u64, words
 
 include "watermarks.py"
 include "tables/vectors.py"

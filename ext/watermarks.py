@@ -4,6 +4,11 @@ import cython
 
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, ReplicaId
 
+if cython.compiled:
+    from cython.cimports.epaxos._ext.raw import unnamed
+else:
+    from epaxos._ext.raw import unnamed
+
 
 @cython.final
 @cython.cclass
@@ -25,7 +30,8 @@ class Watermarks:
         self._bound = False
 
     def __contains__(self, id_: InstanceId) -> bool:
-        return self.has(id_.lane, id_.slot)
+        _, slot, lane = unnamed(id_)
+        return self.has(lane, slot)
 
     @cython.ccall
     @cython.exceptval(-1)
@@ -39,11 +45,12 @@ class Watermarks:
 
         Raises ValueError for another epoch, for a lane that does not exist, and for a slot out of range.
         """
-        if not 0 <= id_.lane < len(self.low) or not 1 <= id_.slot <= MAX_SLOT:
+        epoch, slot, lane = unnamed(id_)
+        if not 0 <= lane < len(self.low) or not 1 <= slot <= MAX_SLOT:
             raise ValueError(f"{id_} has no place in {len(self.low)} lanes")
-        if self._bound and id_.epoch != self.epoch:
+        if self._bound and epoch != self.epoch:
             raise ValueError(f"{id_} is not of epoch {self.epoch}")
-        self.epoch = id_.epoch
+        self.epoch = epoch
         self._bound = True
 
     @cython.ccall

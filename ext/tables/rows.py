@@ -104,18 +104,21 @@ class Shard(HashTable):
 
     @cython.cfunc
     @cython.inline
-    def lift(self, cell: ssize, key: u64, column: ssize, slot: u64) -> None:
-        """Raise one column of `key` to at least `slot`. `cell` is the result of `find`."""
+    @cython.exceptval(-1)
+    def lift(self, cell: ssize, key: u64, column: ssize, slot: u64) -> cython.bint:
+        """Raise one column of `key` to at least `slot`. `cell` is the result of `find`. Return True for a new key."""
         word = self.word(cell)
-        is_only_column: cython.bint = word == 0 or (word & 1 == 1 and self._column(word) == column)
+        is_new: cython.bint = word == 0
+        is_only_column: cython.bint = is_new or (word & 1 == 1 and self._column(word) == column)
         if is_only_column and column < INLINE_COLUMNS and slot < INLINE_SLOTS:
             self.put(cell, key, max(word, slot << 7 | column << 1 | 1))
-            return
-        if word & 1 or word == 0:
+            return is_new
+        if word & 1 or is_new:
             word = self._new_row(word)
             self.put(cell, key, word)
         at: ssize = self._start(word) + column
         self._rows[at] = max(self._rows[at], slot)
+        return is_new
 
     @cython.cfunc
     @cython.exceptval(check=False)
@@ -136,6 +139,7 @@ class Shard(HashTable):
         return Shard(self._width, capacity, self.rows_end // parts)
 
     @cython.cfunc
+    @cython.inline
     def adopt(self, other: Shard, cell: ssize) -> None:
         """Copy a key from another shard. It must be new here, and have room."""
         key = other.key(cell)
@@ -224,10 +228,9 @@ class Rows:
         shard = self._shard(key)
         cell = shard.find(key)
         shard.gather(cell, columns, found)
-        if slot == 0:
+        if slot == 0 or not shard.lift(cell, key, column, slot):
             return
-        self.count += shard.word(cell) == 0
-        shard.lift(cell, key, column, slot)
+        self.count += 1
         if 3 * shard.count > 2 * shard.capacity:
             shard.resize(roomy(shard.count))
         if self.count > SHARD_KEYS * self._size:
@@ -272,7 +275,7 @@ class Rows:
     @cython.cfunc
     @cython.inline
     def _shard(self, key: u64) -> Shard:
-        return self._shards[self._number(key)]
+        return cython.cast(Shard, self._shards[self._number(key)])  # the cast spares a check of the type
 
     @cython.cfunc
     def _split(self) -> None:

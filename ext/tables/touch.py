@@ -3,10 +3,10 @@
 import cython
 
 from epaxos import command
-from epaxos.packing import count_commands
+from epaxos._ext.packing import check_frame
 
 if not cython.compiled:
-    from epaxos._ext.raw import Octets, Words, load, octets, ssize, u64, words
+    from epaxos._ext.raw import Octets, Words, octets, ssize, u64, words
 
 IN_BATCH = command.HEADER.size
 """Where the packed buffer of a batch begins."""
@@ -22,7 +22,6 @@ class Touch:
     """The entries of one packed buffer, numbered from 0. Keys may repeat."""
 
     count: ssize
-    commands: ssize
     reads: cython.bint  # some entry only reads
     writes: cython.bint  # some entry writes
     whole_read: cython.bint  # some entry reads the whole state
@@ -34,12 +33,11 @@ class Touch:
 
     def __init__(self, data: bytes, at: ssize) -> None:
         """Read the packed buffer from `at` to the end of `data`. Raises ProtocolError if its lengths are wrong."""
-        self.commands = count_commands(data, at)  # all raw access relies on its check
+        self.count = check_frame(data, at)  # all raw access relies on its check
         self._data = data
         self._words = words(data, at + PACKED_HEADER)
         self._octets = octets(data)
         self._first_flags = at + PACKED_HEADER + 15
-        self.count = load(self._octets, at, 4)
         kinds: ssize = 0  # a bit for each combination of the two flags
         for entry in range(self.count):
             kinds |= 1 << (self._flags(entry) & (READ | WHOLE))

@@ -98,6 +98,7 @@ class Unexecuted:
             self._keys.resize(8 * (self._keys.count + KEPT_KEYS))
 
     @cython.cfunc
+    @cython.inline
     def target(self, node: Node, number: ssize) -> KeyIndex | None:
         """Return a target of a node, or None if no other node can be in it."""
         touch = node.touch
@@ -124,6 +125,7 @@ class Unexecuted:
         return True
 
     @cython.cfunc
+    @cython.inline
     @cython.exceptval(-1)
     def has_conflict(self, touch: Touch, entry: ssize) -> cython.bint:
         """True if a node conflicts with one entry of a batch that is not indexed."""
@@ -157,7 +159,8 @@ class Unexecuted:
         return sole.slot <= vector[sole.lane]
 
     @cython.cfunc
-    @cython.exceptval(-1)
+    @cython.inline
+    @cython.exceptval(check=False)
     def _find(self, touch: Touch, entry: ssize) -> ssize:
         """Return the cell of an entry's key."""
         if entry + AHEAD < touch.count:
