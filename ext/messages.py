@@ -2,6 +2,7 @@
 """The codec of messages, and the checks of their frequent kinds of fields. `epaxos/messages.py` declares them."""
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 import cython
@@ -191,6 +192,7 @@ def _build(layout: _Layout, array: list[Any], raw: bytes, n: int) -> Any:
     return message
 
 
+@cache
 def no_batch(cls: Any, tag: int) -> Any:
     """Return what stands in place of a batch. Raises ProtocolError unless the annotation of the field allows it."""
     annotation = str(cls.__dataclass_fields__["payload"].type)

@@ -22,12 +22,13 @@ DELETED = 0xFFFFFFFF
 CRC_BYTES = cython.declare(ssize, 4)
 HEAD_BYTES = cython.declare(ssize, 32)
 ENTRY_BYTES = cython.declare(ssize, 6)
+_KEY_BYTES_MAX = cython.declare(ssize, KEY_BYTES_MAX)  # other modules cannot import an integer of C
 
 
 @cython.ccall
 def check_key(key: bytes) -> None:
     """Raise ValueError if `key` is empty or longer than `KEY_BYTES_MAX`."""
-    if not 0 < len(key) <= KEY_BYTES_MAX:
+    if not 0 < len(key) <= _KEY_BYTES_MAX:
         raise ValueError(f"a key of {len(key)} bytes; it must have 1 to {KEY_BYTES_MAX}")
 
 
@@ -51,9 +52,10 @@ def encode_write_batch(
     drops = tuple(batch.drops)
     key: bytes
     value: bytes
+    large_bytes: ssize = LARGE_BYTES
     small_bytes: ssize = size_bytes  # all but the large values
     for _, value in puts:
-        small_bytes -= len(value) if len(value) >= LARGE_BYTES else 0
+        small_bytes -= len(value) if len(value) >= large_bytes else 0
     if small_bytes < HEAD_BYTES:
         raise ValueError("a write batch does not fit its pages")
     small = blank(small_bytes)
@@ -65,8 +67,8 @@ def encode_write_batch(
     at: ssize = HEAD_BYTES
     large = []
     for key, value in puts:
-        at = _put(target, at, small_bytes, key, len(value), value if len(value) < LARGE_BYTES else b"")
-        if len(value) >= LARGE_BYTES:
+        at = _put(target, at, small_bytes, key, len(value), value if len(value) < large_bytes else b"")
+        if len(value) >= large_bytes:
             large.append((at, value))
     for key in drops:
         at = _put(target, at, small_bytes, key, DELETED, b"")
