@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False
-"""The compiled version of `epaxos.runtime.accel.py_quick`: a constructor in C for dataclasses with slots and for named tuples.
+"""The compiled version of `epaxos.runtime.accel.py_quick`: a constructor in C for dataclasses and named tuples.
 
 The generated constructors are Python functions, and a call with keywords builds a dictionary for them. This one stores
 the arguments. It leaves every wrong call to the generated one, which has the words for the error.
@@ -10,7 +10,9 @@ they trust its length: never make one with `tuple.__new__` from items that were 
 
 from cpython.object cimport PyObject, PyTypeObject
 from cpython.ref cimport Py_INCREF
-from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
+from cpython.tuple cimport PyTuple_SET_ITEM
+
+from epaxos._ext.raw cimport blank_tuple
 
 import dataclasses
 
@@ -29,11 +31,9 @@ cdef extern from *:
         member->flags = READONLY;
         return PyDescr_NewMember((PyTypeObject *)cls, member);
     }
-    #define epaxos_new_tuple(cls, arguments) PyTuple_Type.tp_new((PyTypeObject *)(cls), arguments, NULL)
     """
     Py_ssize_t slot_offset "epaxos_slot_offset"(object descriptor)
     void set_constructor "epaxos_set_constructor"(object cls, void *call)
-    object new_tuple "epaxos_new_tuple"(object cls, tuple arguments)
     object item_slot "epaxos_item_slot"(object cls, const char *name, Py_ssize_t at)
     const char *PyUnicode_AsUTF8(object text) except NULL
     object PyType_GenericAlloc(PyTypeObject *cls, Py_ssize_t items)
@@ -111,7 +111,7 @@ cdef object construct(object cls, PyObject **arguments, size_t flagged_count, Py
     cdef tuple names = None if keywords == NULL else <tuple>keywords
     if not layout.match(given, arguments, count, names):
         return construct_slowly(cls, arguments, count, names or ())
-    made = PyTuple_New(len(layout.names)) if layout.is_tuple else PyType_GenericAlloc(<PyTypeObject *>cls, 0)
+    made = blank_tuple(cls, len(layout.names)) if layout.is_tuple else PyType_GenericAlloc(<PyTypeObject *>cls, 0)
     for at in range(len(layout.names)):
         value = layout.value(given, at)
         Py_INCREF(value)
@@ -121,7 +121,7 @@ cdef object construct(object cls, PyObject **arguments, size_t flagged_count, Py
             (<PyObject **>(<char *><PyObject *>made + layout.offsets[at]))[0] = <PyObject *>value
     if layout.has_post_init:
         made.__post_init__()
-    return new_tuple(cls, (made,)) if layout.is_tuple else made
+    return made
 
 
 cdef object construct_slowly(object cls, PyObject **arguments, Py_ssize_t count, tuple names):
