@@ -30,7 +30,7 @@ class Node:
     wait_list: WaitList | None  # if it is parked, the list that it waits in; if undecided, the list that waits for it
     announced: cython.bint  # its key indexes know what it waits for (`KeyIndex.want`)
     handle: ssize  # its number in the hash table of `Unexecuted`
-    shares: cython.bint  # some key of it is in a key index
+    shares: u64  # the union of `key_bit` over its keys that are in a key index
 
     stamp: u64  # the number of the last walk that visited the node. The next four fields belong to that walk
     index: ssize  # Tarjan's index: the order of the visit
@@ -47,8 +47,8 @@ class Node:
         self.deps = ()
         self.state = UNDECIDED
         self.wait_list = None
-        self.announced = self.shares = False
-        self.stamp = 0
+        self.announced = False
+        self.shares = self.stamp = 0
         self.handle = self.index = self.low = self.step = self.part = self.hint = 0
 
 

@@ -210,11 +210,11 @@ class Rows:
     @cython.cfunc
     def expect(self, touch: Touch, first: ssize, end: ssize) -> None:
         """Ask the processor for the cells of some entries' keys, then for their rows. So the cache misses overlap."""
-        has_rows: cython.bint = False
+        has_rows: cython.bint = False  # so many that they are worth a second pass
         for entry in range(first, end):
             shard = self._shard(touch.key(entry))
             shard.expect(touch.key(entry))
-            has_rows |= shard.rows_end > 0
+            has_rows |= shard.rows_end > shard.count
         for entry in range(first, end if has_rows else first):
             self._shard(touch.key(entry)).expect_row(touch.key(entry))
 
