@@ -1,6 +1,10 @@
 """Divides the cases of a test between `.ci/run` and the release check."""
 
+import os
+
 import pytest
+
+from tests.support.levels import VARIABLE
 
 
 def slow_except(cases, *kept):
@@ -11,3 +15,8 @@ def slow_except(cases, *kept):
         each if each in kept else pytest.param(*each if type(each) is tuple else [each], marks=pytest.mark.slow)
         for each in cases
     ]
+
+
+def examples(count):
+    """Return the number of examples for Hypothesis. `.ci/run` draws a quarter, and the part `properties` all."""
+    return count // 4 if os.environ.get(VARIABLE) == "change" else count

@@ -148,6 +148,7 @@ RELEASE: Final = Level(
         "space": f"{SEARCH} space 1..200",
         "memory": f"{SEARCH} memory 1..300",
         "slow": f"{PYTEST} --part slow",
+        "properties": f"{PYTEST} --part quick --part thorough -m hypothesis",
         "mutants": f"{PYTEST} --part mutants",
         "pure": f"EPAXOS_PURE=1 {PYTEST} --part quick tests/unit tests/compat "
         + " ".join(f"--ignore tests/unit/{name}" for name in SAME_IN_BOTH_BUILDS),

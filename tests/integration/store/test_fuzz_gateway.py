@@ -19,6 +19,7 @@ from epaxos.kv.parse.resp import LINE_BYTES, MAX_ARGS, command_bytes
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.endpoint import READ_BYTES
 from epaxos.node.config.limits import LimitsConfig
+from tests.support.cases import examples
 from tests.support.fake_replica import FakeReplica, request
 
 SECONDS = float(os.environ.get("EPAXOS_FUZZ_SECONDS", "0"))
@@ -129,7 +130,7 @@ async def witness(gateway: Gateway) -> None:
 
 def test_whatever_is_sent() -> None:
     @settings(
-        max_examples=200,
+        max_examples=examples(200),
         deadline=None,
         derandomize=not SECONDS,
         database=None,

@@ -37,6 +37,7 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.machines.interface import MemoryUse, OpTable
 from epaxos.packing import pack_commands, unpack_commands
 from epaxos.storage.identity import OLDEST_VERSION
+from tests.support.cases import examples
 
 WRITE, GET, TIMED, NEW, PUBLISH, LARGE, HUGE = range(1, 8)
 GROWTH_BYTES = {LARGE: LARGE_BYTES, HUGE: MEASURED_BYTES}
@@ -355,7 +356,7 @@ class Run:
         assert self.in_flight.undecided == self.in_flight.undecided_commands == self.in_flight.growing == 0
 
 
-@settings(max_examples=300, phases=[Phase.generate])  # a smaller seed is no simpler
+@settings(max_examples=examples(300), phases=[Phase.generate])  # a smaller seed is no simpler
 @given(st.integers(min_value=0))
 def test_each_command_of_a_divided_submission_leaves_once_under_its_own_position(seed: int) -> None:
     Run(seed).play()

@@ -18,6 +18,7 @@ from epaxos.kv.parse.command_table import TABLE, Shape
 from epaxos.kv.parse.commands import plan
 from epaxos.kv.parse.items import Blocking, Foreign, Local, ParseLimits, Refused
 from epaxos.node.config.limits import LimitsConfig
+from tests.support.cases import examples
 
 LIMITS = ParseLimits.of(LimitsConfig())
 
@@ -233,7 +234,7 @@ WORDS = st.sampled_from(
 
 
 @given(st.sampled_from(sorted(TABLE)), st.lists(WORDS, max_size=7), st.sampled_from([2, 3]))
-@settings(max_examples=1000)
+@settings(max_examples=examples(1000))
 def test_whatever_a_client_sends_the_machine_runs_it_or_it_is_not_proposed(
     name: bytes, args: list[bytes], dialect: int
 ) -> None:

@@ -16,6 +16,7 @@ from epaxos.kv.keyspace.store import MAX_VALUE_BYTES
 from epaxos.kv.machine import Kv
 from epaxos.kv.saved import CHUNK_BYTES, save_records
 from epaxos.machines.interface import BatchMachine
+from tests.support.cases import examples
 from tests.support.kv import VERSIONS, Machine, ask, batch, both, command
 
 
@@ -273,7 +274,7 @@ COMMANDS = PLAIN | TRANSACTIONS
 
 
 @given(st.lists(st.lists(COMMANDS, min_size=1, max_size=8), min_size=1, max_size=4))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 def test_the_versions_are_one_machine(batches: list[list[Command]]) -> None:
     machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class
     for commands in batches:

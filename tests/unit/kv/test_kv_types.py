@@ -21,6 +21,7 @@ from epaxos.kv.keyspace.numbers import format_float, parse_float
 from epaxos.kv.keyspace.store import MAX_MARKS
 from epaxos.kv.machine import OPERATIONS
 from epaxos.kv.saved import save_records
+from tests.support.cases import examples
 from tests.support.kv import VERSIONS, Machine, batch, both
 from tests.support.kv_types import command, random_commands
 
@@ -334,7 +335,7 @@ ENTRIES = st.builds(Entry, OPS, FLAGS, st.sampled_from([b"", b"a", b"b"]), WORDS
 
 
 @given(st.lists(st.lists(ENTRIES, min_size=1, max_size=3).map(tuple), min_size=1, max_size=12))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @pytest.mark.thorough
 def test_the_versions_stop_at_the_same_commands(commands: list[Command]) -> None:
     machines = [parameter.values[0]() for parameter in VERSIONS]  # type: ignore[operator]  # each is a class

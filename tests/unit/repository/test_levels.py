@@ -27,6 +27,9 @@ def test_marked(): pass
 def test_expected(): assert False
 @pytest.mark.slow
 def test_slow(): assert False
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.slow)])
+def test_slow_case(seed): assert False
 def test_a_mutant_dies(): assert False
 """,
     "test_whole.py": "import pytest\npytest.importorskip('no_such_module')",
@@ -45,7 +48,7 @@ def test_a_skip_fails_unless_its_level_allows_it(tmp_path, repository):
     line = [sys.executable, "-m", "pytest", *words]
     done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WITHIN_S)
     assert done.returncode == 1 and "does not allow: no node" in done.stdout
-    assert "1 failed, 1 skipped, 2 deselected" in done.stdout and "2 errors" in done.stdout
+    assert "1 failed, 1 skipped, 3 deselected" in done.stdout and "2 errors" in done.stdout
 
 
 SHUFFLING = """

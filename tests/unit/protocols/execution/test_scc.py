@@ -12,6 +12,7 @@ from epaxos.errors import ProtocolError
 from epaxos.ids import MAX_SLOT, Frontier, InstanceId, zero
 from epaxos.packing import footprint, pack_barrier
 from epaxos.protocols.execution.interface import GAPS_MAX, SccIds
+from tests.support.cases import examples
 from tests.unit.protocols.execution.graphs import (
     A1,
     A2,
@@ -74,7 +75,7 @@ def check(executor: Any, oracle: Oracle, sccs: list[SccIds], rng: random.Random,
 
 
 @both
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=examples(150), deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_the_graph_executor_agrees_with_a_brute_force_oracle_after_every_call(version: Any, seed: int) -> None:
     case, rng = scenario(seed), random.Random(seed)
@@ -100,7 +101,7 @@ def test_compiled_and_pure_executors_return_the_same_sccs_in_the_same_order(seed
 
 
 @both
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(seed=st.integers(0, 1 << 32), shuffles=st.lists(st.integers(0, 1 << 32), min_size=4, max_size=4))
 def test_conflicting_instances_execute_in_the_same_order_regardless_of_arrival_order(
     version: Any, seed: int, shuffles: list[int]
@@ -218,7 +219,7 @@ def test_s39_restoring_whole_executed_sccs_preserves_the_order_of_the_remaining_
 
 
 @both
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(seed=st.integers(0, 1 << 32), data=st.data())
 def test_a_restart_between_sccs_does_not_change_the_execution_order(
     version: Any, seed: int, data: st.DataObject
