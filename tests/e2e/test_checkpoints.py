@@ -25,7 +25,6 @@ async def write(cluster: LocalCluster, count: int, last: bytes) -> None:
         await connection.call(b"SET", b"last", last)
 
 
-@pytest.mark.thorough
 async def test_a_replica_that_was_away_for_long_goes_on_with_the_state_of_another(tmp_path: Path) -> None:
     limits = {"checkpoint_bytes": 1 << 20, "log_bytes": 0, "away_bytes": 0}
     spec = ClusterSpec(names=("CA", "VA", "IR"), directory=tmp_path, limits=limits)

@@ -34,7 +34,6 @@ def folder(repository, tmp_path, cluster_text):
     return tmp_path
 
 
-@pytest.mark.thorough
 @pytest.mark.trio
 async def test_three_processes_share_the_ledger_until_ctrl_c(folder):
     async with AsyncExitStack() as stack:

@@ -118,11 +118,11 @@ async def cancel_at(step, victims, config, fault, options):
 @pytest.mark.parametrize(
     ("fault", "options"),
     [
-        ("", {}),
+        pytest.param("", {}, marks=pytest.mark.slow),
         ("lost_reply", {}),
-        ("refusal", {}),
+        pytest.param("refusal", {}, marks=pytest.mark.slow),
         ("ended_session", {}),
-        ("lost_reply", {"fifo": True}),
+        pytest.param("lost_reply", {"fifo": True}, marks=pytest.mark.slow),
         pytest.param("lost_reply", {"ordered": False}, marks=pytest.mark.slow),
     ],
     ids=str,

@@ -22,6 +22,7 @@ from epaxos.packing import cut_packed
 from epaxos.runtime import cbor
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import MakeConfig
+from tests.support.cases import slow_except
 from tests.support.client_ports import Ports
 from tests.support.cluster import set_world, until
 
@@ -193,7 +194,7 @@ async def test_outage_raises_rejected_and_the_iterator_goes_on(autojump_clock: M
     assert [entry async for entry in entries] == []
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", slow_except(range(2), 0))
 async def test_appends_and_a_consumer_of_a_key_count_once_through_crashes(
     autojump_clock: MockClock, sites: Sites, seed: int
 ) -> None:

@@ -8,6 +8,7 @@ import trio
 from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.machines.interface import PlainLog
 from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.cases import slow_except
 from tests.support.cluster import KIB, running, small, until
 
 INTERVAL_BYTES = 256 * KIB
@@ -23,7 +24,7 @@ def draw_phases(draw):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 async def test_small_old_entries_do_not_hold_up_the_deletion_of_large_ones(
     autojump_clock, cluster_text, chance, protocol
 ):
@@ -50,7 +51,7 @@ async def test_small_old_entries_do_not_hold_up_the_deletion_of_large_ones(
 
 @pytest.mark.trio
 @pytest.mark.parametrize("event", ["none", "restart", "new epoch"])
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 async def test_full_disks_delete_their_compacted_records_without_any_write(
     autojump_clock, cluster_text, chance, protocol, event
 ):

@@ -132,7 +132,8 @@ class History:
 
 
 def histories():
-    yield from ((1, 3, "epaxos"), (2, 5, "epaxos"))
+    yield 1, 3, "epaxos"
+    yield pytest.param(2, 5, "epaxos", marks=pytest.mark.slow)
     for seed, (n, protocol) in enumerate(product((3, 4, 5), ("epaxos", "epaxos", "raft", "paxos", "vr", "zab")), 3):
         yield pytest.param(seed, n, protocol, marks=pytest.mark.slow)
 

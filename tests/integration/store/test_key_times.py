@@ -13,6 +13,7 @@ from epaxos.node.config.cluster import LeaderConfig
 from epaxos.packing import pack_commands
 from epaxos.testing.virtual.cluster import BEGAN_US
 from tests.support.backups import without_threads
+from tests.support.cases import slow_except
 from tests.support.cluster import DELAY_US, quiet, running
 from tests.support.kv import command
 from tests.support.members import join
@@ -157,7 +158,7 @@ async def test_no_command_finds_an_expired_key_during_a_start(
             assert await ask(cluster, "IR", text) == reply
 
 
-@pytest.mark.parametrize("has_missed_it", [False, True])
+@pytest.mark.parametrize("has_missed_it", slow_except([False, True], True))
 async def test_a_follower_that_reaches_only_its_leader_serves_plain_commands_but_no_expired_key(
     autojump_clock, configure, monkeypatch, has_missed_it
 ):

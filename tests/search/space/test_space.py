@@ -37,8 +37,8 @@ def lived(case):
     "case",
     [
         Case("epaxos", 1, "log", "manual", "even", "switch", 0, 24),
-        Case("raft", 1, "log", "manual", "mixed", "stalled backup", 0, 24),
-        Case("epaxos", 3, "own", "manual", "even", "away", 1, 1),
+        pytest.param(Case("raft", 1, "log", "manual", "mixed", "stalled backup", 0, 24), marks=pytest.mark.slow),
+        pytest.param(Case("epaxos", 3, "own", "manual", "even", "away", 1, 1), marks=pytest.mark.slow),
     ],
     ids=lambda case: case.event,
 )
@@ -49,9 +49,15 @@ def test_a_disk_of_the_manuals_size_refuses_no_write(case):
 @pytest.mark.parametrize(
     ("case", "steps"),
     [
-        (Case("epaxos", 1, "store", "manual", "even", "growth", 1, 1), ["delete data"]),
+        pytest.param(
+            Case("epaxos", 1, "store", "manual", "even", "growth", 1, 1), ["delete data"], marks=pytest.mark.slow
+        ),
         (Case("raft", 1, "log", "smaller", "even", "none", 0, 24), ["lower log_bytes"]),
-        (Case("epaxos", 1, "own", "manual", "even", "growth", 1, 1), ["lower reserve_bytes", "delete data"]),
+        pytest.param(
+            Case("epaxos", 1, "own", "manual", "even", "growth", 1, 1),
+            ["lower reserve_bytes", "delete data"],
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["the store", "a plain log", "a machine of one's own"],
 )

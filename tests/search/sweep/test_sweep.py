@@ -12,7 +12,9 @@ from tests.support.watchdog import note_progress
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-@pytest.mark.parametrize(("seed", "times"), [(1, 2), pytest.param(2, 20, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("seed", "times"), [(1, 1), pytest.param(1, 2, marks=pytest.mark.slow), pytest.param(2, 20, marks=pytest.mark.long)]
+)
 def test_no_fault_of_the_disk_loses_an_acknowledged_write(seed, times, tmp_path, repository):
     library = tmp_path / "intercept.so"
     subprocess.run(

@@ -14,6 +14,7 @@ from epaxos.bench.__main__ import bench
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import section
 from epaxos.bench.report.document import page
+from tests.support.cases import slow_except
 
 RUNS = {
     "an uneven trace": "--trace trace.csv",
@@ -25,7 +26,7 @@ STUDENT = 4.30
 """The 97.5 % quantile of Student's t for three seeds."""
 
 
-@pytest.fixture(scope="module", params=RUNS)
+@pytest.fixture(scope="module", params=slow_except(RUNS, "an uneven trace", "failed commands"))
 def run(request, tmp_path_factory):
     """Return the result, and each of its cells with the columns of its samples."""
     with pytest.MonkeyPatch.context() as patch:

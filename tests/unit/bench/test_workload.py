@@ -34,7 +34,15 @@ def test_a_workload_has_its_share_of_reads_and_reads_only_written_keys(name, rea
     assert kinds == Counter({Kind.READ: reads, Kind.READ_THEN_WRITE if name == "ycsb-f" else Kind.WRITE: 400 - reads})
 
 
-@pytest.mark.parametrize("name", ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-f"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "ycsb-a",
+        pytest.param("ycsb-b", marks=pytest.mark.slow),
+        pytest.param("ycsb-c", marks=pytest.mark.slow),
+        pytest.param("ycsb-f", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.parametrize("records", [10_000, 1_000_000])
 def test_ycsb_keys_have_the_shares_of_ten_billion_items_whatever_the_records(name, records):
     load = CellLoad(seconds=1, rate_per_s=2_000, hot_share=0, zipf_keys=records, **YCSB[name])

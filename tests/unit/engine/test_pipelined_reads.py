@@ -11,6 +11,7 @@ from epaxos.errors import Rejected, Unknown
 from epaxos.packing import pack_commands
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import FOREVER_US, SECRET, ByHand, Waiter
+from tests.support.cases import slow_except
 from tests.support.kv import command
 
 EVERY_PROTOCOL = pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -57,7 +58,7 @@ def send(cluster: ByHand, texts: list[str], *, stale: bool = False) -> Connectio
 
 
 @EVERY_PROTOCOL
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_except(range(3), 0))
 def test_pipelined_reads_of_a_counter_never_go_backwards_under_any_message_order(protocol: str, seed: int) -> None:
     cluster, rng = begun(protocol), random.Random(seed)
     reads = ("get n", "get n", "mget n other", "mget n brief", "mget brief n")

@@ -8,6 +8,7 @@ from epaxos.engine.epochs.lease_table import LeasedPrefix, LeaseTable
 from epaxos.engine.submission import Change, Clock
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.byhand import FOREVER_US, ByHand, Waiter
+from tests.support.cases import slow_except
 from tests.support.epochs import SECOND_US, A, B, C, D, outcome
 from tests.support.kv import command
 
@@ -15,7 +16,7 @@ MIB = 1 << 20
 WRITES = 100
 CONNECTIONS = 5
 WORDS = " ".join(map(str, range(120)))
-EACH = pytest.mark.parametrize("protocol", PROTOCOLS)
+EACH = pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 SITES = pytest.mark.parametrize("site", [A, B], ids=["leader", "follower"])
 
 

@@ -62,10 +62,10 @@ def setting(rng):
     ("module", "name", "commands", "reads"),
     [
         ("ledger", "Ledger", ledger, balance),
-        ("payments", "Ledger", payments, last_event),
-        ("stock", "Stock", ledger, amount),
+        pytest.param("payments", "Ledger", payments, last_event, marks=pytest.mark.slow),
+        pytest.param("stock", "Stock", ledger, amount, marks=pytest.mark.slow),
         ("jobs", "Jobs", jobs, counts),
-        ("settings", "Settings", settings, setting),
+        pytest.param("settings", "Settings", settings, setting, marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.thorough

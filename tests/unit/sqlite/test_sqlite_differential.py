@@ -16,6 +16,7 @@ import pytest
 
 import epaxos
 from epaxos.sqlite.commands import CHECKED_WRITE, DRY_RUN, QUERY, call_of
+from tests.support.cases import slow_except
 from tests.support.sql import TIME_MS, command, outcome, read
 
 pytestmark = pytest.mark.thorough
@@ -246,7 +247,7 @@ def of_django(tmp_path_factory):
     return path
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", slow_except(SEEDS, 1, 2))
 def test_machines_agree_with_plain_sqlite(seed, of_django, tmp_path):
     first, is_bootstrapped = shutil.copy(of_django, tmp_path / "old.db"), seed % 2
     if is_bootstrapped:  # VACUUM moves each virtual table after its inner tables
