@@ -34,13 +34,21 @@ into it, and the buffers of a link could hold hours of outdated messages.
 """
 _LEVEL: Final = 1
 """The zstd level. Level 3 takes twice the time to save another 2 % of JSON. Level 1 skips random bytes at 1 GB/s."""
+_SAMPLE_BYTES: Final = 4096
+_SAMPLED_BYTES_MIN: Final = 4 * _SAMPLE_BYTES
+"""A frame of this size is compressed only if a sample of it halves. Batches grow when replicas lack CPU time, and at
+100,000 random SETs a second, saving a third of the bytes would take a twelfth of that time."""
 
 
 def compressed(frame: bytes) -> bytes:
-    """Return the `ZSTD` frame for the frame of a message, or that frame itself if less than an eighth would be saved.
+    """Return the `ZSTD` frame for the frame of a message, or that frame itself if too little would be saved.
 
     Both frames include their checksums. Call this only if `HAS_ZSTD`.
     """
+    if len(frame) >= _SAMPLED_BYTES_MIN:
+        middle = len(frame) // 2
+        if 2 * len(zstd.compress(frame[middle : middle + _SAMPLE_BYTES], _LEVEL)) > _SAMPLE_BYTES:
+            return frame
     data = zstd.compress(frame, _LEVEL)
     if 8 * len(data) > 7 * len(frame):
         return frame

@@ -51,6 +51,15 @@ def test_a_frame_that_hardly_shrinks_stays_as_it_is(zeros):
     assert compressed(frame) is frame
 
 
+@pytest.mark.parametrize(
+    ("commands", "random_bytes", "is_compressed"), [(100, 20, True), (1_000, 20, False), (1_000, 8, True)]
+)
+def test_a_long_frame_is_compressed_only_if_it_halves(commands, random_bytes, is_compressed):
+    rng = random.Random(1)
+    frame = encode_frame(part(b"".join(rng.randbytes(random_bytes).ljust(32) for _ in range(commands))), True)
+    assert (compressed(frame) is not frame) == is_compressed
+
+
 def test_a_compressed_frame_has_the_bound_of_a_plain_frame():
     frame = encode_frame(part(bytes(5_000)), True)
     length = len(frame) - CHECKSUM_BYTES
