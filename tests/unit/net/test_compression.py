@@ -96,7 +96,7 @@ def test_a_malformed_compressed_frame_is_refused(case):
 
 
 def test_a_replica_can_be_imported_without_zstd():
-    code = "import sys; sys.modules['_zstd'] = None; from epaxos.node import parts; assert not parts.HAS_ZSTD"
+    code = "import sys; sys.modules['_zstd'] = None; from epaxos.node import assembly; assert not assembly.HAS_ZSTD"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
