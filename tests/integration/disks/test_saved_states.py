@@ -17,6 +17,7 @@ from epaxos.node.config import Config
 from epaxos.node.observe.logger import Log
 from epaxos.testing.virtual.network import VirtualNetwork
 from tests.support.backups import PATIENT, without_threads
+from tests.support.cases import slow_except
 from tests.support.cluster import running, small
 from tests.support.task_order import draw_order_from
 from tests.support.thresholds import shrink_thresholds
@@ -97,7 +98,7 @@ async def restored(config, folder):
     return states
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 31))])
+@pytest.mark.parametrize("seed", slow_except(range(1, 31), 1))
 def test_each_snapshot_and_backup_holds_what_was_written(cluster_text, monkeypatch, tmp_path, seed):
     rng, model = Random(seed), {}
     shrink_thresholds(monkeypatch, rng)

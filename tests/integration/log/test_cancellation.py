@@ -21,7 +21,7 @@ pytestmark = pytest.mark.trio
 Cluster = VirtualCluster[History]
 
 
-@pytest.mark.parametrize("busy", [False, True], ids=["alone", "among others"])
+@pytest.mark.parametrize("busy", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["alone", "among others"])
 async def test_a_proposal_cancelled_at_any_step(autojump_clock: MockClock, cluster: Cluster, busy: bool) -> None:
     outcomes = Outcomes()
     before = tasks()

@@ -5,6 +5,7 @@ import trio
 
 import epaxos
 from epaxos.testing import cluster as open_test_cluster
+from tests.support.cases import slow_except
 from tests.support.cluster import KIB, History
 
 pytestmark = pytest.mark.trio
@@ -25,7 +26,7 @@ async def only_read(replica):
         await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 @pytest.mark.parametrize("between", ["nothing", "restart", "new disk"])
 async def test_position_after_the_last_deleted_entry_stays_valid(autojump_clock, monkeypatch, protocol, between):
     monkeypatch.setattr("epaxos.machines.opaque.OpaqueMachine.must_log", lambda *_: True)

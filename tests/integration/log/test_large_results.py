@@ -13,6 +13,7 @@ from epaxos.machines.interface import PlainLog
 from epaxos.node.backup import export
 from epaxos.testing import cluster as open_test_cluster
 from epaxos.testing.virtual.disk import VirtualStore
+from tests.support.cases import slow_except
 from tests.support.internal_limits import internal_limits
 
 pytestmark = pytest.mark.trio
@@ -70,7 +71,7 @@ async def test_admission_cuts_batches_by_the_size_of_recent_results(autojump_clo
     assert max(map(batches.count, batches)) <= 4
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 @pytest.mark.parametrize("absence", ["stalled disk", "stopped", "another epoch", "no machine"])
 async def test_results_of_missed_commands_overrun_no_disk(autojump_clock, monkeypatch, protocol, absence):
     machine = mock.Mock(side_effect=Padder)

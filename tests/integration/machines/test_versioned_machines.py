@@ -15,6 +15,7 @@ from epaxos.node.peers.report import Report
 from epaxos.testing import MachineFault, check_machine, simulate
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.backups import configure as configure, opened
+from tests.support.cases import slow_except
 from tests.support.cluster import cut_off, linked, running, set_world, small, until
 from tests.support.health import statuses
 from tests.support.members import start_early, wipe
@@ -77,7 +78,7 @@ async def pay(replica, amount=10):
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("protocol", ["epaxos", "raft", "paxos", "vr", "zab"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft", "paxos", "vr", "zab"], "epaxos", "raft"))
 async def test_a_rolling_restart_switches_once_all_run_the_new_code(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol, log_bytes=1 << 20), Released) as cluster:
         replicas = cluster.replicas

@@ -5,6 +5,7 @@ import trio
 
 from epaxos import Rejected
 from epaxos.testing.virtual.cluster import open_cluster
+from tests.support.cases import slow_except
 from tests.support.cluster import History, set_world, small, until
 from tests.support.members import named, put, start_early, wipe
 
@@ -18,7 +19,7 @@ async def start_and_change(cluster, *names):
     await put(cluster, "CA")
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft", "paxos", "vr", "zab"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft", "paxos", "vr", "zab"], "epaxos", "raft"))
 async def test_latecomer_becomes_a_voter_by_itself(autojump_clock, cluster_text, protocol):
     async with open_cluster(small(cluster_text(3), protocol), History) as cluster:
         await start_and_change(cluster, "CA", "VA")

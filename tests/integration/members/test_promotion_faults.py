@@ -14,6 +14,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.node.membership.change import UNDECIDED
+from tests.support.cases import slow_except
 from tests.support.cluster import Outcomes, at_step, small, until
 from tests.support.members import join, named, start_early
 from tests.support.supervisor import insist, serving, supervised
@@ -186,7 +187,7 @@ def sweep(config, kind, choose):
     return outcomes
 
 
-@pytest.mark.parametrize("kind", [pytest.param(Addition, marks=pytest.mark.slow), Replacement, Latecomer])
+@pytest.mark.parametrize("kind", slow_except([Addition, Replacement, Latecomer], Replacement))
 def test_promotion_survives_faults_in_each_phase(cluster_text, kind):
     def choose(steps, rng):
         yield steps["committing"][10], "deafen CA"  # the others decide the Stop, and its proposer does not hear of it

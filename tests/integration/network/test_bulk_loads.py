@@ -31,7 +31,14 @@ async def load(stream, count, prefix=b"page"):
         assert await receive(stream, len(OK) * count) == OK * count
 
 
-@pytest.mark.parametrize(("protocol", "loaders"), [("epaxos", 1), ("epaxos", 12), ("raft", 1)])
+@pytest.mark.parametrize(
+    ("protocol", "loaders"),
+    [
+        pytest.param("epaxos", 1, marks=pytest.mark.slow),
+        ("epaxos", 12),
+        pytest.param("raft", 1, marks=pytest.mark.slow),
+    ],
+)
 async def test_a_load_goes_at_the_pace_of_the_links_alongside_other_clients(
     autojump_clock, cluster_text, protocol, loaders
 ):

@@ -12,6 +12,7 @@ from epaxos.net.compression import COMPRESSED_SINCE
 from epaxos.runtime import system
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.bursts import MBIT, regions, succeeds
+from tests.support.cases import slow_except
 from tests.support.cluster import History, caught_up, linked, running, small
 
 pytestmark = pytest.mark.trio
@@ -59,7 +60,7 @@ async def unstarted(config):
             yield cluster
 
 
-@pytest.mark.parametrize("protocol", ["epaxos", "raft", "paxos", "vr", "zab"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft", "paxos", "vr", "zab"], "epaxos", "raft"))
 async def test_json_is_compressed_under_every_protocol(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol)) as cluster:
         assert 0.1 < max((await shares_sent(cluster)).values()) < 0.5

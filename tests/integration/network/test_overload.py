@@ -8,6 +8,7 @@ import trio
 from epaxos.node.config import Config
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual import network
+from tests.support.cases import slow_except
 from tests.support.cluster import running
 
 pytestmark = pytest.mark.trio
@@ -38,7 +39,7 @@ def count(cluster, event):
     return sum(len(cluster.events(name, event)) for name in cluster.replicas)
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 async def test_a_large_value_deposes_no_leader_and_closes_no_link(autojump_clock, cluster_text, protocol):
     """With one replica dead, the leader depends on the follower that sends the value, and then receives it."""
     async with running(patient(cluster_text, protocol)) as cluster:
@@ -67,7 +68,7 @@ async def test_a_link_stays_up_while_the_pongs_wait_behind_a_large_value(autojum
         assert count(cluster, "peer_down") == 0
 
 
-@pytest.mark.parametrize("protocol", LEADERS)
+@pytest.mark.parametrize("protocol", slow_except(LEADERS, "raft"))
 @pytest.mark.usefixtures("unsaved_stops")
 async def test_a_successor_is_elected_despite_a_large_value_that_it_lacks(autojump_clock, cluster_text, protocol):
     async with running(patient(cluster_text, protocol)) as cluster:
@@ -81,7 +82,7 @@ async def test_a_successor_is_elected_despite_a_large_value_that_it_lacks(autoju
         assert trio.current_time() - began_s < 30
 
 
-@pytest.mark.parametrize("protocol", LEADERS)
+@pytest.mark.parametrize("protocol", slow_except(LEADERS, "raft"))
 async def test_a_leader_stays_on_slow_disks_and_has_a_successor_there(autojump_clock, cluster_text, protocol):
     async with running(patient(cluster_text, protocol)) as cluster:
         leader, first, _ = await by_role(cluster)

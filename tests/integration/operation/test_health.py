@@ -22,6 +22,7 @@ from epaxos.runtime.clock import WALL
 from epaxos.runtime.terminal.console import Console
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
+from tests.support.cases import slow_except
 from tests.support.cluster import SETTLE_S, History, refuse_calls, running, until
 from tests.support.health import statuses, takes_writes
 from tests.support.members import join, named, wipe
@@ -38,7 +39,7 @@ def led_by_ca(config: Config, protocol: str) -> Config:
     return replace(config, protocol=protocol, leader=LeaderConfig(preferred="CA"))
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 async def test_the_margin_falls_with_each_dead_voter(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:

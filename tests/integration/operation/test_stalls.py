@@ -4,13 +4,14 @@ import pytest
 import trio
 
 from epaxos.node.peers.connections import STEP_US
+from tests.support.cases import slow_except
 from tests.support.cluster import running, small
 from tests.support.members import put
 
 pytestmark = pytest.mark.trio
 
 
-@pytest.mark.parametrize("protocol", ["raft", "paxos", "vr", "zab"])
+@pytest.mark.parametrize("protocol", slow_except(["raft", "paxos", "vr", "zab"], "raft"))
 async def test_own_stall_is_not_a_round_trip_and_delays_no_election(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol)) as cluster:
         await put(cluster, "CA")

@@ -11,13 +11,14 @@ from epaxos.cli.status import table
 from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import MakeConfig
+from tests.support.cases import slow_except
 from tests.support.cluster import History, caught_up, linked, running, until
 from tests.support.members import put
 
 pytestmark = pytest.mark.trio
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 async def test_reads_leave_the_replicas_with_equal_counts(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:
@@ -30,7 +31,7 @@ async def test_reads_leave_the_replicas_with_equal_counts(
     assert len(set(counts.values())) == 1, counts
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", slow_except(PROTOCOLS, "epaxos", "raft"))
 async def test_a_replica_knows_whether_it_has_a_quorum(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str
 ) -> None:

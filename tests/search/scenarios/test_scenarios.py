@@ -9,11 +9,14 @@ from epaxos.testing.scenarios.files import differences
 from epaxos.testing.scenarios.pictures import draw
 from tests.mutants.by_scenarios.table import TOLD
 from tests.mutants.by_seeds import Mutant, scenario_under
+from tests.support.cases import slow_except
 
 pytestmark = pytest.mark.quick
 
 FOLDER = Path(__file__).resolve().parent
 FILES = sorted(FOLDER.rglob("*.txt"))
+LONGEST = {path.parent: path for path in sorted(FILES, key=lambda path: path.stat().st_size)}.values()
+"""The longest scenario of each folder."""
 SUBMITTED = re.compile(r"^submit \w (\w+)", re.MULTILINE)
 
 
@@ -24,7 +27,7 @@ def test_scenario(path: Path) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("path", FILES, ids=lambda path: str(path.relative_to(FOLDER)))
+@pytest.mark.parametrize("path", slow_except(FILES, *LONGEST), ids=lambda path: str(path.relative_to(FOLDER)))
 def test_every_scenario_is_drawn_within_the_limits_of_mermaid(path: Path) -> None:
     """By default Mermaid draws at most 50,000 characters, and 500 edges."""
     text = path.read_text(encoding="utf-8")
