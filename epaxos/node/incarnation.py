@@ -364,8 +364,7 @@ def _device(path: str | Path, log: Log) -> DeviceClock:
 
 def _machine_name(machine: StateMachine | BatchMachine) -> str:
     """Return the state machine's name, which the data directory stores. Raises TypeError unless it is printable."""
-    # A compiled machine does not inherit from `BatchMachine`, so it may lack the attribute.
-    name: object = getattr(machine, "machine_name", BatchMachine.machine_name)
+    name: object = machine.machine_name
     if not (isinstance(name, str) and name and name.isprintable()):
         raise TypeError(f"machine_name is a short text, such as 'ledger', not {name!r}")
     return name

@@ -20,7 +20,7 @@ def load_machine(path: Path, machine: StateMachine | BatchMachine, progress: Pro
             backup, _ = stack.enter_context(recovered([path], progress))
         else:
             backup = stack.enter_context(open_backup(path, progress))
-        name = getattr(machine, "machine_name", BatchMachine.machine_name)
+        name = machine.machine_name
         if not takes_machine(backup.manifest.machine, name):
             raise ConfigError(
                 f"{path}: is for the state machine {backup.manifest.machine!r}, not {name!r}. Read it with that "
