@@ -75,8 +75,8 @@ MUTANTS = {
     "an-edit-runs-a-write-of-an-unknown-release": (
         "machines/edited_machines left_the_record and False",
         "engine.apply.releases",
-        "return not run.hash or ",
-        "return ",
+        "self._machine.version <= run.machine_version",
+        "False",
     ),
     "a-skip-reaches-no-script-through-another-key": (
         "disks/skipped_tries another and key",

@@ -280,6 +280,18 @@ async def test_rule_holds_after_more_deploys_than_the_record_keeps(autojump_cloc
         assert "another release" in await start(cluster, Tidied, "CA")
 
 
+async def test_higher_version_replays_the_writes_of_releases_beyond_the_record(
+    autojump_clock, cluster_text, monkeypatch
+):
+    monkeypatch.setattr("epaxos.engine.apply.releases.RUNS_MAX", 1)
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        for machine in (Second, Third):
+            await crash(cluster)
+            assert not await start(cluster, machine, "CA")
+        assert await paid(cluster) == {"a": 98}
+
+
 @pytest.mark.parametrize("is_recorded", [False, True])
 async def test_release_that_has_left_the_record_keeps_its_write(autojump_clock, cluster_text, monkeypatch, is_recorded):
     """Without a majority, no start runs the unrecorded write, and no stop takes a snapshot."""
