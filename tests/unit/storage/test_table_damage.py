@@ -153,7 +153,13 @@ def test_a_start_drops_the_page_cache_of_a_data_file_after_a_read_error(store, t
 
 def test_a_start_that_cannot_read_an_lmdb_page_advises_replacing_the_replica(store, tmp_path, monkeypatch):
     store.close()
-    monkeypatch.setattr("epaxos.storage.file_check.verify", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+
+    def pread(fd, size_bytes, at, real=os.pread):
+        if at >= 2 * 4096:
+            raise OSError(errno.EIO, "Input/output error")
+        return real(fd, size_bytes, at)
+
+    monkeypatch.setattr(os, "pread", pread)
     with pytest.raises(StorageError, match=r"damaged.*EIO.*members replace"):
         check_file(tmp_path)
 
