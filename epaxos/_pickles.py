@@ -14,14 +14,16 @@ MOVED: Final = (
     ("embedding.ready_made", "objects.ready_made", "ReplicatedCounter ReplicatedDict ReplicatedLock ReplicatedQueue"),
     ("sessions.stamps", "engine.sessions.stamps", "Applied"),
     ("shell.consumer", "node.consumer", "Snapshot"),
+    ("testing.history", "testing.client_history", "History Load"),
 )
 """The module that a pickle names, today's module, and the classes."""
+_FORMER_PACKAGES: Final = ("config", "embedding", "sessions", "shell")
 
 
 def register() -> None:
     """Give each former module a stand-in that has only those classes. It imports nothing before it is used."""
+    for package in _FORMER_PACKAGES:
+        sys.modules.setdefault(f"epaxos.{package}", ModuleType(f"epaxos.{package}")).__path__ = []
     for former, home, classes in MOVED:
-        package = f"epaxos.{former.partition('.')[0]}"
-        sys.modules.setdefault(package, ModuleType(package)).__path__ = []
         module = sys.modules[f"epaxos.{former}"] = ModuleType(f"epaxos.{former}")
         vars(module)["__getattr__"] = on_first_use(module.__name__, dict.fromkeys(classes.split(), f"epaxos.{home}"))

@@ -10,7 +10,7 @@ import hashlib
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
 
@@ -172,6 +172,19 @@ class Config:
             object.__setattr__(self, "secret", derive_secret(self.cluster))
         if len(self.secret) != SECRET_BYTES:
             raise ConfigError(f"the secret has {len(self.secret)} bytes, not {SECRET_BYTES}")
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the fields by name, so that a later release may add one."""
+        return {each.name: getattr(self, each.name) for each in fields(self)}
+
+    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
+        if isinstance(state, list):
+            older = [each.name for each in fields(self) if each.name != "next_peer_key"]
+            if len(state) != len(older):
+                raise ConfigError("this Config was pickled before 0.13.0, with other fields: load its cluster.toml")
+            state = dict(zip(older, state, strict=True), next_peer_key=None)
+        for name, value in state.items():
+            object.__setattr__(self, name, value)
 
     @classmethod
     def load(cls, path: str | Path, overrides: Iterable[str] = ()) -> Config:

@@ -195,7 +195,7 @@ async def test_replica_without_room_for_the_copy_keeps_its_entries_and_says_what
 async def test_below_cluster_version_13_a_fetch_stores_nothing_that_the_last_release_cannot_read(
     autojump_clock, monkeypatch
 ):
-    for module in ("log.history", "snapshot.merger", "snapshot.checkpoints"):
+    for module in ("log.log_history", "snapshot.merger", "snapshot.checkpoints"):
         monkeypatch.setattr(f"epaxos.engine.{module}.MERGED_SINCE", 1_000)
     async with about_to_fetch() as (cluster, _):
         ir = await returned(cluster)
