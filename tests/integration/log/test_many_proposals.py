@@ -10,6 +10,7 @@ import trio
 
 import epaxos
 from epaxos.testing import cluster as open_test_cluster
+from tests.support.cases import slow_except
 from tests.support.cluster import History
 
 pytestmark = pytest.mark.trio
@@ -131,7 +132,7 @@ async def test_a_call_that_times_out_behind_others_does_not_blame_the_majority(a
             await propose(retry_s=0.01)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", slow_except(range(6), 0, 1))
 async def test_lists_that_share_a_session_get_true_outcomes(autojump_clock, monkeypatch, seed):
     """Calls time out and are cancelled at any moment, and the others go on with the same numbers."""
     monkeypatch.setattr("epaxos.node.calls.many.SESSIONS_MAX", 1)

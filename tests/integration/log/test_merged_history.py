@@ -14,6 +14,7 @@ from epaxos.engine.snapshot.snapshots import is_history
 from epaxos.machines.interface import PlainLog
 from epaxos.node.backup.file import open_backup
 from epaxos.testing import cluster as open_test_cluster
+from tests.support.cases import slow_except
 from tests.support.cluster import KIB, until
 from tests.support.internal_limits import internal_limits
 
@@ -111,7 +112,7 @@ def fetches(cluster):
 
 
 @pytest.mark.parametrize("machine", [Echo, PlainLog])
-@pytest.mark.parametrize("protocol", ["epaxos", "raft"])
+@pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft"], "epaxos"))
 async def test_fetch_appends_and_every_position_holds_also_through_a_second_fetch(autojump_clock, machine, protocol):
     async with about_to_fetch(machine, protocol) as (cluster, had):
         await check_appended(cluster, had, 80)
