@@ -17,8 +17,8 @@ from typing import Any
 import cbor2
 import cython
 
-from epaxos.objects.encoding import forms
-from epaxos.objects.encoding.forms import Field, Form
+from epaxos.objects.encoding import type_forms
+from epaxos.objects.encoding.type_forms import Field, Form
 from epaxos.runtime.checksum import crc32
 
 if cython.compiled:
@@ -64,15 +64,15 @@ else:
         view,
     )
 
-TOO_DEEP = f"a value is nested more than {forms.DEPTH_MAX} levels deep, or contains itself"
+TOO_DEEP = f"a value is nested more than {type_forms.DEPTH_MAX} levels deep, or contains itself"
 PIECE_BYTES = 1 << 18
 """The size from which a `Spill` gets what is encoded so far."""
 _LARGE_BYTES = 1 << 10
 """A value of this size that recurs is copied from its first encoding."""
 
-DEPTH_MAX = cython.declare(ssize, forms.DEPTH_MAX)
-REFERENCE = cython.declare(ssize, forms.REFERENCE)
-BUILT_IN = cython.declare(ssize, forms.BUILT_IN)
+DEPTH_MAX = cython.declare(ssize, type_forms.DEPTH_MAX)
+REFERENCE = cython.declare(ssize, type_forms.REFERENCE)
+BUILT_IN = cython.declare(ssize, type_forms.BUILT_IN)
 # The references to an item that occurs once: its container's, and that of the loop over it.
 HOLDERS = cython.declare(ssize, 2)
 
@@ -180,7 +180,7 @@ class _Field:
         self.attribute = field.attribute
         self.default = field.unused
         self.used = _Label(field.name, seed)
-        self.unused = _Label(field.name + forms.UNUSED, seed)
+        self.unused = _Label(field.name + type_forms.UNUSED, seed)
 
 
 @cython.final

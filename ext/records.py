@@ -1,5 +1,5 @@
 # cython: boundscheck=False, wraparound=False, cdivision=True, infer_types=True
-"""The loops over the records of a write batch. `epaxos/storage/wal.py` has the format that they write."""
+"""The loops over the records of a write batch. `epaxos/storage/wal_format.py` has the format that they write."""
 
 import cython
 

@@ -23,7 +23,7 @@ from epaxos.engine.epochs.history import EpochLog
 from epaxos.engine.epochs.position import CheckpointPosition
 from epaxos.engine.learner.cleaner import Cleaner
 from epaxos.engine.output import Output
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 from epaxos.protocols.interface import NEVER, Erases, Order
 
 LOGGED_BYTES: Final = 100

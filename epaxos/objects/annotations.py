@@ -18,7 +18,7 @@ from typing import Any
 
 from epaxos.machines.copying import FROZENDICT
 from epaxos.node.embedding.recognition import is_model
-from epaxos.objects.encoding.forms import SCALARS, Form
+from epaxos.objects.encoding.type_forms import SCALARS, Form
 
 Annotation = list[list[Any]]
 Forms = Mapping[type, Form]

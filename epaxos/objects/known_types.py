@@ -5,7 +5,7 @@ A name means the first of:
 1. A type that an annotation names, or that the module of the class has as a global. These are found at the start.
 2. What that module imports lazily, and the types that the annotations of those name.
 3. The one type of that name which another module of the release defines (`machines/release.py`).
-4. A class that has a standard converter (`encoding/standard.py`).
+4. A class that has a standard converter (`encoding/library_converters.py`).
 
 The later kinds are looked up when a value or a stored name first needs them. So a start runs no module, and what a
 name means does not depend on the modules that a process happens to have imported.
@@ -23,8 +23,8 @@ from typing import Any, Final
 from epaxos.machines.release import modules_of
 from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.annotations import attribute_hints, classes_in, complete_hints_of, hints_of
-from epaxos.objects.encoding.forms import SENTINEL, Converter, is_record, name_of
-from epaxos.objects.encoding.standard import STANDARD_MODULES, standard_converters
+from epaxos.objects.encoding.library_converters import STANDARD_MODULES, standard_converters
+from epaxos.objects.encoding.type_forms import SENTINEL, Converter, is_record, name_of
 from epaxos.objects.replicated import Replicated, access_of
 
 NAMES_MAX: Final = 1024

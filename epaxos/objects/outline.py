@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from epaxos.objects.encoding.forms import SCALARS
+from epaxos.objects.encoding.type_forms import SCALARS
 from epaxos.objects.replicated import Replicated, options_of
 from epaxos.objects.state import ObjectState
 from epaxos.objects.values import Codec

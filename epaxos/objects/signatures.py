@@ -17,7 +17,7 @@ from typing import Any, Final
 import cbor2
 
 from epaxos.objects.annotations import annotation_of, misfit
-from epaxos.objects.encoding.forms import RECORD
+from epaxos.objects.encoding.type_forms import RECORD
 from epaxos.objects.values import SCALARS, Codec
 
 DEFAULT_CHARS_MAX: Final = 40

@@ -2,7 +2,7 @@
 
 `directory.py` calls `begin_incarnation` at every start. A start writes this record first and the file `identity` after
 it, so the records may be ahead of that file, but never behind it. A disk's progress (`reached`) is the sequence number
-of its newest write batch in the WAL (`wal.py`). These numbers continue through all incarnations.
+of its newest write batch in the WAL (`wal_format.py`). These numbers continue through all incarnations.
 """
 
 import os

@@ -19,7 +19,7 @@ from epaxos.storage.damage import is_corrupt
 from epaxos.storage.interface import Store, WriteBatch
 from epaxos.storage.records import CHECKSUM_BYTES, END_OF_KEYS, check_key, check_write_batch, corrupt_record_error
 from epaxos.storage.stages import POSITION, Stages
-from epaxos.storage.wal import COPIES, Placed, Position, Records, Wal, unapplied
+from epaxos.storage.wal_format import COPIES, Placed, Position, Records, Wal, unapplied
 
 LOG_BYTES: Final = 1 << 14
 PAGE_BYTES: Final = 1 << 8

@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Final
 
 from epaxos.storage.interface import BatchSeq, WriteBatch
-from epaxos.storage.wal import Placed, Position, Records, Wal
+from epaxos.storage.wal_format import Placed, Position, Records, Wal
 
 POSITION: Final = b"disk/log"
 """The key of the table's record that says how much of the WAL it has applied (`Position`). Scans do not show it."""

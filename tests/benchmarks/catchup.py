@@ -17,7 +17,7 @@ from epaxos.bench.harness.options import Flag, OnMatrix, flags_of
 from epaxos.bench.harness.virtual import LINKS_UP_US, SECOND_US, VirtualBench
 from epaxos.bench.load.tally import percentile
 from epaxos.ids import ReplicaId, Vector
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.catchup import STEP_US
 from epaxos.protocols.epaxos.messages import Commit

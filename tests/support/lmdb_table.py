@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from epaxos.storage.lmdb import Table
-from epaxos.storage.wal import Records
+from epaxos.storage.wal_format import Records
 from tests.conftest import WITHIN_S
 
 

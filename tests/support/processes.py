@@ -16,10 +16,10 @@ from epaxos.topology import load
 from tests.conftest import WITHIN_S
 
 NAMES = ("CA", "VA", "IR")
-NODE = Path(__file__).parents[1] / "e2e" / "node"
+NODE = Path(__file__).parents[1] / "e2e" / "nodejs"
 needs_node = pytest.mark.skipif(
     not (shutil.which("node") and (NODE / "node_modules").is_dir()),
-    reason="node or its Redis clients are missing: `npm ci` in tests/e2e/node installs these",
+    reason="node or its Redis clients are missing: `npm ci` in tests/e2e/nodejs installs these",
 )
 
 

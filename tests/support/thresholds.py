@@ -25,7 +25,7 @@ SMALL = {
     "storage.lmdb.SCAN_BYTES": (1, 900),
     "storage.lmdb.SCAN_RECORDS": (1, 3),
     "storage.stages.FEW_KEYS": (1, 3),
-    "storage.wal._PIECE_BYTES": (50, 900),
+    "storage.wal_format._PIECE_BYTES": (50, 900),
 }
 """The path of a constant below `epaxos` -> the least and the greatest value that it gets."""
 

@@ -7,7 +7,7 @@ one turn, their applied records would overrun the disk's queue, and do so again 
 from collections import deque
 
 from epaxos.engine.sessions.stamps import RESULT_BYTES
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 
 
 class ReplySizes:

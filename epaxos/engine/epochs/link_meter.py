@@ -18,7 +18,7 @@ from typing import Final
 
 from epaxos.engine.submission import DEFAULT_LIMITS, Pong
 from epaxos.ids import ReplicaId
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 from epaxos.protocols.interface import NEVER, Rtt
 
 RECENT_PINGS: Final = 8

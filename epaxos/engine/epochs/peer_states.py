@@ -12,7 +12,7 @@ from epaxos.engine.epochs.configuration import Configuration, Member
 from epaxos.engine.epochs.link_meter import LinkMeter
 from epaxos.engine.submission import PullFrom
 from epaxos.ids import Lane, PeerId, usual_peer_id
-from epaxos.limits import INTERNAL_LIMITS, InternalLimits
+from epaxos.internal_limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.protocols.interface import NEVER, Protocol
 from epaxos.quorums import quorums
 

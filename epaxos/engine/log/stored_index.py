@@ -28,7 +28,7 @@ from epaxos.engine.apply.applied_log import READ_SCCS, SCC_BITS, LoggedBatch
 from epaxos.engine.apply.results import value_or
 from epaxos.engine.epochs.record_keys import Records
 from epaxos.engine.log.key_index import NEAR_BATCHES, Hits
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 from epaxos.packing import short_hashes
 from epaxos.protocols.interface import LogView
 from epaxos.runtime import cbor

@@ -39,7 +39,7 @@ from epaxos.engine.snapshot.parts import checksum, chunks_of, single_part
 from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG, Extent, SnapshotManifest, part_key
 from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, Frontier, InstanceId, Lane, MemberId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.machines.empty import EmptyMachine
 from epaxos.node.backup.file import Backup, Manifest, Progress, Source, Standing, megabytes, name_of, open_backup, quiet
 from epaxos.node.config import Config

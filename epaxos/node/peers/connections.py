@@ -13,7 +13,7 @@ import trio
 from epaxos.engine.epochs.link_meter import LinkMeter
 from epaxos.engine.submission import Clock, Pong
 from epaxos.errors import ProtocolError
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.messages import decode
 from epaxos.net.compression import expanded
 from epaxos.net.endpoint import READ_BYTES, Endpoint

@@ -16,8 +16,8 @@ from epaxos._ext.encoder import Encoder
 from epaxos.machines.object_commands import array_of
 from epaxos.objects.encoding.converted import fields_reader
 from epaxos.objects.encoding.decoder import Decoder, Forms
-from epaxos.objects.encoding.forms import CONVERTED, Form, Losses, UnknownType, unstored_reader
 from epaxos.objects.encoding.likeness import likenesses
+from epaxos.objects.encoding.type_forms import CONVERTED, Form, Losses, UnknownType, unstored_reader
 
 MakeEncoder = Callable[[Mapping[type, Form]], Encoder]
 

@@ -14,7 +14,16 @@ import cbor2
 from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.annotations import Forms, alias_of, attribute_hints, behind_alias, hints_of
 from epaxos.objects.encoding.converted import declared_fields
-from epaxos.objects.encoding.forms import BUILT_IN, CONVERTED, RECORD, SCALARS, UNUSED, Form, paired, private_defaults
+from epaxos.objects.encoding.type_forms import (
+    BUILT_IN,
+    CONVERTED,
+    RECORD,
+    SCALARS,
+    UNUSED,
+    Form,
+    paired,
+    private_defaults,
+)
 from epaxos.objects.method import Method
 from epaxos.objects.replicated import options_of
 from epaxos.objects.schema import Schema

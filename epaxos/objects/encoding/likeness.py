@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from epaxos.machines.release import is_own
-from epaxos.objects.encoding.forms import CONVERTED, SCALARS, Form, slot_values, slots_of
+from epaxos.objects.encoding.type_forms import CONVERTED, SCALARS, Form, slot_values, slots_of
 
 STEPS_MAX: Final = 4000
 """Calls wait for the walk, so it ends after this many objects."""

@@ -18,7 +18,8 @@ from typing import Any, Final
 from epaxos.machines.copying import FROZENDICT
 from epaxos.node.embedding.recognition import is_model
 from epaxos.objects.encoding.dry_runs import DryRun, DryRunner, HasFinalizer
-from epaxos.objects.encoding.forms import (
+from epaxos.objects.encoding.likeness import is_converted
+from epaxos.objects.encoding.type_forms import (
     BUILT_IN,
     CONVERTED,
     RECORD,
@@ -29,7 +30,6 @@ from epaxos.objects.encoding.forms import (
     slots_of,
     unstored_reader,
 )
-from epaxos.objects.encoding.likeness import is_converted
 
 BATCH_VALUES: Final = 64
 """The number of values in one dry run. An object that they share is copied once."""

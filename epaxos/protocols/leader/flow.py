@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 from epaxos.protocols.interface import NEVER
 from epaxos.protocols.leader.entries import Entry
 

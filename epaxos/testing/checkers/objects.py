@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import cbor2
 
 from epaxos.machines.object_commands import SEED_BYTES, Header, command_of
-from epaxos.objects.encoding.forms import BUILT_IN, BUILT_IN_FORMS, RECORD, REFERENCE, SCALARS
+from epaxos.objects.encoding.type_forms import BUILT_IN, BUILT_IN_FORMS, RECORD, REFERENCE, SCALARS
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method
 from epaxos.objects.outcomes import result_of

@@ -15,7 +15,7 @@ from epaxos.engine.submission import Backlog, Damaged, Limits, Submit, Synced, V
 from epaxos.engine.turn import Input, Turn
 from epaxos.errors import LogTruncated, Rejected, StorageError
 from epaxos.ids import Lane, PeerId, ReplicaId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.machines.interface import BatchMachine, Database, DescribedMachine, in_force
 from epaxos.machines.opaque import OpaqueMachine
 from epaxos.messages import Kept, Message, Part

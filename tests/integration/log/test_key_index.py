@@ -12,7 +12,7 @@ from epaxos.engine.apply import applied_log
 from epaxos.engine.batching.memory.pressure import Pressure
 from epaxos.engine.log import key_index
 from epaxos.engine.log.log_history import History
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.health import heap
 from epaxos.storage.records import corrupt_record_error

@@ -114,19 +114,19 @@ _BUGS: Final = {
         (
             "the-witness-is-skipped",
             "a thrifty PreAccept goes to the nearest peer, and the decision needs a sync (F2)",
-            ("thrift", "PREFERENCE_US * (p in preferred)", "0"),
+            ("thrifty", "PREFERENCE_US * (p in preferred)", "0"),
         ),
     ],
     "s72-a-witness-that-was-late": [
         (
             "a-late-witness-is-never-asked",
             "after one stall of the witness, every lone write pays a second sync (F2)",
-            ("thrift", ", *laggards.intersection(preferred)", ""),
+            ("thrifty", ", *laggards.intersection(preferred)", ""),
         ),
         (
             "a-laggard-for-ever",
             "a punctual answer does not end the suspicion of a witness (F2)",
-            ("thrift", "self._laggards -= {peer}", "pass"),
+            ("thrifty", "self._laggards -= {peer}", "pass"),
         ),
     ],
     "s73-a-nop-above-a-free-slot": [

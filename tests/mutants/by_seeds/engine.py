@@ -308,7 +308,7 @@ ENGINE: Final[tuple[Mutant, ...]] = (
     Mutant(
         name="forgetting-the-log",
         story="a start takes over nothing that only the log of the disk has",
-        edits=(("epaxos.storage.wal", "    while newest + 1 in found:\n", "    while newest < 0:\n"),),
+        edits=(("epaxos.storage.wal_format", "    while newest + 1 in found:\n", "    while newest < 0:\n"),),
         quick=True,
     ),
     Mutant(

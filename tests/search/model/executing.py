@@ -20,8 +20,8 @@ from epaxos.engine.snapshot.snapshots import Snapshots
 from epaxos.engine.snapshot.transfer import ITS_MESSAGES, SnapshotTransfer
 from epaxos.engine.submission import DEFAULT_LIMITS
 from epaxos.ids import InstanceId, Lane, PeerId, ReplicaId
+from epaxos.internal_limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.kv.machine import Kv
-from epaxos.limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.messages import Message
 from epaxos.protocols.interface import (
     NEVER,

@@ -8,7 +8,7 @@ import gc
 from typing import Final, NamedTuple
 
 from epaxos.ids import ReplicaId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.instance import Phase
 from epaxos.protocols.epaxos.kinds import members

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from epaxos.command import Batch, Payload
 from epaxos.ids import Frontier, InstanceId, ReplicaId, Vector
-from epaxos.limits import INTERNAL_LIMITS, InternalLimits
+from epaxos.internal_limits import INTERNAL_LIMITS, InternalLimits
 from epaxos.messages import Message, SlotRange
 from epaxos.protocols.epaxos.acceptor import evidence
 from epaxos.protocols.epaxos.coordinator import SILENT

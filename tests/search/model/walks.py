@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from epaxos.ids import InstanceId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.messages import Message
 from epaxos.protocols.epaxos import messages
 from epaxos.protocols.epaxos.instance import Phase

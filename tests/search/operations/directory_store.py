@@ -16,7 +16,7 @@ from epaxos.storage.interface import BatchSeq, FreeSpace, WriteBatch
 from epaxos.storage.memory import MemoryDisk
 from epaxos.storage.records import END_OF_KEYS, corrupt_record_error
 from epaxos.storage.stages import POSITION
-from epaxos.storage.wal import Position
+from epaxos.storage.wal_format import Position
 from epaxos.storage.wal_store import StoredRecords
 from epaxos.testing.virtual.disk import VirtualStore
 from tests.search.operations.hosts import PROCESS

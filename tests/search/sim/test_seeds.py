@@ -12,7 +12,7 @@ from epaxos.engine.batching.hot_keys import MIXED_KEYS
 from epaxos.engine.batching.in_flight import InFlight
 from epaxos.engine.snapshot.pins import Pins
 from epaxos.engine.snapshot.repair import Repair
-from epaxos.limits import InternalLimits
+from epaxos.internal_limits import InternalLimits
 from epaxos.protocols.epaxos.hot_keys import scheduled
 from epaxos.protocols.epaxos.recovery import verdict
 from epaxos.protocols.epaxos.state import State

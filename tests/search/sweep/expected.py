@@ -4,24 +4,24 @@ from dataclasses import dataclass, field
 from random import Random
 
 from epaxos._ext.records import LARGE_BYTES
-from epaxos.storage import lmdb, records, stages, syncer, wal
+from epaxos.storage import lmdb, records, stages, syncer, wal_format
 from epaxos.storage.identity import PeerRecord
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.records import END_OF_KEYS
 from tests.support.conformance import write_batch
 
-STEP_BYTES = wal.AHEAD_PAGES * wal.PAGE_BYTES
-RINGS = (2 * wal.BATCHES_USUAL * wal.PAGE_BYTES, STEP_BYTES // wal.COPIES // 2)
+STEP_BYTES = wal_format.AHEAD_PAGES * wal_format.PAGE_BYTES
+RINGS = (2 * wal_format.BATCHES_USUAL * wal_format.PAGE_BYTES, STEP_BYTES // wal_format.COPIES // 2)
 """Sizes of the ring: it grows for a batch of a few pages, or its file grows by a step when the ring does."""
 
 THRESHOLDS = {
-    "page": ("batch", lambda _: wal.PAGE_BYTES),
-    "system call": ("batch", lambda _: syncer.WRITE_BYTES // wal.COPIES),
-    "ring grows": ("batch", lambda ring: ring // wal.BATCHES_USUAL),
-    "ring must grow": ("batch", lambda ring: ring // wal.BATCHES_MIN),
+    "page": ("batch", lambda _: wal_format.PAGE_BYTES),
+    "system call": ("batch", lambda _: syncer.WRITE_BYTES // wal_format.COPIES),
+    "ring grows": ("batch", lambda ring: ring // wal_format.BATCHES_USUAL),
+    "ring must grow": ("batch", lambda ring: ring // wal_format.BATCHES_MIN),
     "commit is due": ("batch", lambda ring: int(ring * stages.TAKE_SHARE)),
-    "largest ring": ("batch", lambda ring: ring * wal.GROWTH_MAX // wal.BATCHES_MIN),
-    "file grows": ("batch", lambda _: STEP_BYTES // wal.COPIES),
+    "largest ring": ("batch", lambda ring: ring * wal_format.GROWTH_MAX // wal_format.BATCHES_MIN),
+    "file grows": ("batch", lambda _: STEP_BYTES // wal_format.COPIES),
     "large value": ("value", lambda _: LARGE_BYTES - 1),
     "bytes of a scan": ("value", lambda _: lmdb.SCAN_BYTES - records.CHECKSUM_BYTES),
     "records of a scan": ("records", lambda _: lmdb.SCAN_RECORDS),
@@ -104,4 +104,4 @@ class Model:
 
 
 def _logged_bytes(batch: WriteBatch) -> int:
-    return len(wal.Wal(1, 1, page_bytes=1).place(batch, 1, 0).data) // wal.COPIES
+    return len(wal_format.Wal(1, 1, page_bytes=1).place(batch, 1, 0).data) // wal_format.COPIES

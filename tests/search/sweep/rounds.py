@@ -23,7 +23,7 @@ import pytest
 import trio
 
 from epaxos.errors import StorageError
-from epaxos.storage import crash_recovery, lmdb, syncer, wal, wal_file, wal_store
+from epaxos.storage import crash_recovery, lmdb, syncer, wal_file, wal_format, wal_store
 from epaxos.storage.crash_recovery import commit_all
 from epaxos.storage.identity import Owner, PeerRecord
 from epaxos.storage.stages import POSITION
@@ -414,7 +414,7 @@ def conditions() -> Pairs:
 def main(root: Path, seed: int, times: int) -> None:
     lmdb.RETRY_S = 0.001
     crash_recovery.GROUP_BYTES = 1 << 14  # so that a recovery takes several transactions
-    wal._PIECE_BYTES = 1_000  # and a checksum several steps
+    wal_format._PIECE_BYTES = 1_000  # and a checksum several steps
     pairs, sweep = conditions(), Sweep(root, seed)
 
     def fail(error: BaseException | None) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from epaxos.engine.epochs.link_meter import FILLED_PINGS, KEPT_PINGS, RECENT_PINGS, LinkMeter
 from epaxos.engine.submission import Pong
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import PeerDown
 from epaxos.testing.byhand import ByHand
 

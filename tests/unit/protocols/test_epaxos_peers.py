@@ -6,7 +6,7 @@ import pytest
 
 from epaxos.engine.epochs.link_meter import LinkMeter
 from epaxos.engine.submission import Pong
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.protocols.epaxos.peer_hints import Peers
 from epaxos.protocols.interface import PING_US, Rtt
 

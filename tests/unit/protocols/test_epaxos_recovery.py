@@ -5,7 +5,7 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.errors import Rejected, StorageError
 from epaxos.ids import BatchNumber, InstanceId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.messages import SlotRange
 from epaxos.packing import pack_commands
 from epaxos.protocols.epaxos.messages import (

@@ -11,7 +11,7 @@ import pytest
 from epaxos.command import NOP, Batch
 from epaxos.engine.submission import Change
 from epaxos.ids import Frontier
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.protocols.interface import Evidence, Heard, PeerDown, PeerUp, ProtocolConfig, Salvaged
 from epaxos.protocols.leader import flow
 from epaxos.protocols.leader.election import ELECTION

@@ -2,7 +2,7 @@
 
 import pytest
 
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.protocols.leader import flow
 from epaxos.protocols.leader.election import ELECTION
 from epaxos.protocols.leader.member import Role

@@ -8,10 +8,10 @@ import pytest
 
 from epaxos.errors import StorageError
 from epaxos.runtime import system
-from epaxos.storage import wal, wal_file
+from epaxos.storage import wal_file, wal_format
 from epaxos.storage.syncer import Progress
-from epaxos.storage.wal import PAGE_BYTES, Position, Wal
 from epaxos.storage.wal_file import WalFile
+from epaxos.storage.wal_format import PAGE_BYTES, Position, Wal
 
 INCARNATION = 7
 BATCHES = 20
@@ -50,7 +50,7 @@ class Disk:
 
 def is_refused(header, size_bytes):
     try:
-        wal.check_not_cut("log", header.ljust(size_bytes, b"\0"), Position(INCARNATION, 0))
+        wal_format.check_not_cut("log", header.ljust(size_bytes, b"\0"), Position(INCARNATION, 0))
     except StorageError:
         return True
     return False
@@ -60,7 +60,7 @@ def run(file_class, seed, path, monkeypatch):
     """Write batches that stay within a step of growth or jump beyond it, and sync them at random moments."""
     rng, disk, ends = random.Random(seed), Disk(), [0]
     monkeypatch.setattr(wal_file, "Syncer", disk.start_syncer)
-    monkeypatch.setattr(wal, "AHEAD_PAGES", 2)
+    monkeypatch.setattr(wal_format, "AHEAD_PAGES", 2)
     with (
         contextlib.closing(system.WakeupFd()) as wakeup,
         contextlib.closing(file_class(path / "log", Wal(INCARNATION, 1 << 21), wakeup, lambda: None)) as file,

@@ -6,7 +6,7 @@ from itertools import count
 
 from epaxos.command import Batch
 from epaxos.ids import Ballot, InstanceId, ReplicaId
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.protocols.epaxos.echo import ECHO_REQUEST
 from epaxos.protocols.epaxos.messages import (
     Accept,

@@ -7,7 +7,7 @@ from pkgutil import resolve_name
 from typing import Final
 from unittest.mock import patch
 
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from tests.search.operations.embedded.life import Life
 from tests.support.internal_limits import internal_limits
 

@@ -13,7 +13,7 @@ import trio
 
 import epaxos
 from epaxos.engine.snapshot.fetch import PARTS_MAX
-from epaxos.limits import INTERNAL_LIMITS
+from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.node.driver import Driver
 from epaxos.runtime.clock import now_us
 from tests.search.operations import objects

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from epaxos.objects.encoding.forms import Converter, Form, converted_form
+from epaxos.objects.encoding.type_forms import Converter, Form, converted_form
 
 STANDARD_MODULES: Final = ("ipaddress", "pydantic", "pydantic_core")
 """The modules that have these classes under their own names."""

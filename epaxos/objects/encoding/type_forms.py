@@ -98,7 +98,7 @@ class Form(NamedTuple):
     derived: tuple[str, ...] = ()
     """The attributes that `__post_init__` gives a dataclass besides its fields. They are stored if a value has them."""
     is_standard: bool = False
-    """True for a type of `standard.py`. Signatures and annotations omit it, so that they equal the stored ones."""
+    """True for a type of `library_converters.py`. Signatures and annotations omit it, to equal the stored ones."""
     managed: tuple[str, ...] = ()
     """The fields of a record that code of the program reads or writes, such as a property."""
     check: Callable[[Any], object] | None = None

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage import wal
+from epaxos.storage import wal_format
 from epaxos.storage.stages import POSITION, Stages
-from epaxos.storage.wal import Placed, Position, Records, Wal
+from epaxos.storage.wal_format import Placed, Position, Records, Wal
 from tests.support.conformance import write_batch
 
 PAGE = 64
@@ -29,7 +29,7 @@ class Crashed:
     def write(self, placed: Placed, arrives: Callable[[], bool] = lambda: True) -> None:
         """Write the sectors of a batch that arrive, and extend the file as `WalFile` does."""
         data = placed.data
-        needed = wal.file_bytes(placed.offset + len(data), PAGE)
+        needed = wal_format.file_bytes(placed.offset + len(data), PAGE)
         self.data += bytes(max(0, needed - len(self.data)))
         for at in range(0, len(data), SECTOR):
             if arrives():
@@ -39,8 +39,8 @@ class Crashed:
         """Recover from `data`, which must give a whole state with all durable batches. Raises StorageError."""
         table = dict(self.table)
         position = Position.decode(table.pop(POSITION) or b"")
-        wal.check_not_cut("log", data, position, PAGE)
-        lacking = wal.unapplied("log", data, position, PAGE)
+        wal_format.check_not_cut("log", data, position, PAGE)
+        lacking = wal_format.unapplied("log", data, position, PAGE)
         assert lacking.newest >= self.durable
         assert table | lacking.records() == self.states[lacking.newest]
 
@@ -72,7 +72,7 @@ def crashed(rng: random.Random) -> Crashed:
 
 def used_pages(disk: Crashed, rng: random.Random) -> list[int]:
     """Return the offsets of the pages of the newest durable batch, and of some others."""
-    found = list(wal.write_batches(disk.data, 7, PAGE))
+    found = list(wal_format.write_batches(disk.data, 7, PAGE))
     chosen = [each for each in found if each.sequence == disk.durable] + rng.choices(found, k=4)
     return [0, *(rng.randrange(each.offset, each.end, PAGE) for each in chosen)]
 
@@ -102,8 +102,8 @@ def test_wal_recovery_refuses_a_file_truncated_among_its_write_batches() -> None
 
 
 def test_a_wal_in_the_older_format_without_duplicate_batches_is_not_mistaken_for_a_truncated_file() -> None:
-    batches = (wal.encode_write_batch(write_batch(n, [(b"k", b"v")]), PAGE, 1, 7, n, n - 1) for n in (1, 2, 3))
-    wal.check_not_cut("log", b"".join(part for parts in batches for part in parts), Position(7, 1), PAGE)
+    batches = (wal_format.encode_write_batch(write_batch(n, [(b"k", b"v")]), PAGE, 1, 7, n, n - 1) for n in (1, 2, 3))
+    wal_format.check_not_cut("log", b"".join(part for parts in batches for part in parts), Position(7, 1), PAGE)
 
 
 @pytest.mark.parametrize(
@@ -117,6 +117,6 @@ def test_a_wal_in_the_older_format_without_duplicate_batches_is_not_mistaken_for
 def test_the_wal_damage_tests_catch_each_mutant(
     name: str, broken: object, test: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal, name, broken)
+    monkeypatch.setattr(wal_format, name, broken)
     with pytest.raises((AssertionError, StorageError, pytest.fail.Exception)):
         test()
