@@ -130,6 +130,18 @@ def test_the_lmdb_file_check_passes_a_spare_page_of_the_free_list_if_both_counts
         check_file(tmp_path)
 
 
+@pytest.mark.parametrize(("lib_version", "pages"), [(0, 1020), (1, 1018)])
+def test_the_lmdb_file_check_passes_a_spare_page_that_lmdb_itself_has_left(
+    tmp_path: Path, lib_version: int, pages: int
+) -> None:
+    """LMDB reserves two pages for a record of the free list. That shortens the list, and the record then needs one."""
+    with lmdb.open(str(tmp_path), map_size=1 << 28, sync=False, lib_version=lib_version) as env:
+        for records in {b"large": bytes(pages * PAGE)}, {b"large": None}, {b"a": b""}, {b"a": bytes(900)}:
+            commit(env, records)
+    assert any("mp_pages" in finding for finding in verify(str(tmp_path)))
+    check_file(tmp_path)
+
+
 FILLER = b"\xee"
 
 
