@@ -30,7 +30,7 @@ class Node:
     wait_list: WaitList | None  # if it is parked, the list that it waits in; if undecided, the list that waits for it
     announced: cython.bint  # its key indexes know what it waits for (`KeyIndex.want`)
     handle: ssize  # its number in the hash table of `Unexecuted`
-    shares: u64  # the union of `key_bit` over its keys that are in a key index
+    shared: bytearray | None  # a Bloom filter of its keys that are in a key index, with a byte for each entry
 
     stamp: u64  # the number of the last walk that visited the node. The next four fields belong to that walk
     index: ssize  # Tarjan's index: the order of the visit
@@ -48,8 +48,28 @@ class Node:
         self.state = UNDECIDED
         self.wait_list = None
         self.announced = False
-        self.shares = self.stamp = 0
+        self.shared = None
+        self.stamp = 0
         self.handle = self.index = self.low = self.step = self.part = self.hint = 0
+
+    @cython.cfunc
+    def share(self, key: u64) -> None:
+        """Note that one of the node's keys is in a key index."""
+        if self.shared is None:
+            self.shared = bytearray(self.touch.count)
+        self.shared[self._place(key)] = 1
+
+    @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1)
+    def may_share(self, key: u64) -> cython.bint:
+        """False if a key of the node is certainly in no key index, so that a walk need not look it up."""
+        return self.shared is not None and self.shared[self._place(key)] != 0
+
+    @cython.cfunc
+    @cython.exceptval(check=False)
+    def _place(self, key: u64) -> ssize:
+        return (key & 0xFFFF) * self.touch.count >> 16
 
 
 @cython.final

@@ -70,7 +70,7 @@ class Unexecuted:
                 kind = SOLE_WRITER if touch.is_write(entry) else SOLE_READER
                 self._keys.put(cell, touch.key(entry), max(word, node.handle << 2 | kind))
             else:
-                node.shares |= key_bit(touch.key(entry))
+                node.share(touch.key(entry))
                 is_wanted |= self._share(cell).add(node, touch.is_write(entry))
         return is_wanted
 
@@ -106,7 +106,7 @@ class Unexecuted:
             return self._whole
         if number == 1:
             return self._all if touch.has_whole() else None
-        if not node.shares & key_bit(touch.key(number - 2)) or touch.is_whole(number - 2):
+        if not node.may_share(touch.key(number - 2)) or touch.is_whole(number - 2):
             return None
         word = self._keys.word(self._find(touch, number - 2))
         return self._named(word) if word & 3 == SHARED else None
@@ -118,7 +118,7 @@ class Unexecuted:
         touch = node.touch
         if touch.has_whole() or self._whole.has_conflict(touch.writes):
             return False
-        for number in range(2, targets(node) if node.shares else 0):
+        for number in range(2, 0 if node.shared is None else targets(node)):
             key_index = self.target(node, number)
             if key_index is not None and key_index.writers + key_index.readers > 1:
                 return False
@@ -181,7 +181,7 @@ class Unexecuted:
             shared: KeyIndex = self._named(word)
             return shared
         sole: Node = self._named(word)
-        sole.shares |= key_bit(self._keys.key(cell))
+        sole.share(self._keys.key(cell))
         key_index = KeyIndex(self._n)
         key_index.add(sole, word & 3 == SOLE_WRITER)
         if sole.announced:
@@ -204,14 +204,6 @@ class Unexecuted:
     def _release(self, handle: ssize) -> None:
         self._held[handle] = None
         self._free.append(handle)
-
-
-@cython.cfunc
-@cython.exceptval(check=False)
-def key_bit(key: u64) -> u64:
-    """Return one of 64 bits for a key. A walk need not look up a key whose bit is missing in `Node.shares`."""
-    one: u64 = 1
-    return one << (key & 63)
 
 
 @cython.cfunc
