@@ -157,7 +157,7 @@ class Shard(HashTable):
         """Return the word for a new full row. That has the slot of the word `inline`, which may be 0."""
         self.rows_end += self._width
         if 8 * self.rows_end > len(self._row_memory):
-            self._row_memory += bytes(8 * (self._width + self.rows_end // 4))
+            self._row_memory = self._row_memory + bytes(8 * (self._width + self.rows_end // 4))
             self._rows = words(self._row_memory, 0)
         word: u64 = self.rows_end << 1
         self._rows[self._start(word) + self._column(inline)] = inline >> 7
