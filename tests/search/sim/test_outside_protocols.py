@@ -51,7 +51,7 @@ WRAPPER = """
 class Wrapper:
     def __init__(self, config, rng, log):
         inner = Relay(config, rng, log)
-        for name in "reads_apart one_key_reads_apart hears step recall memory status why_not_ready digest".split():
+        for name in "reads_apart one_key_reads_since hears step recall memory status why_not_ready digest".split():
             setattr(self, name, getattr(inner, name))
 """
 
