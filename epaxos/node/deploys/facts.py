@@ -72,7 +72,7 @@ class Facts(NamedTuple):
     """True if a voter has reported another release."""
     has_state: bool
     is_saved: bool
-    """True if no call has changed the state since the last checkpoint."""
+    """True if no call has changed the state since the last snapshot began."""
     declines_snapshot: bool
     is_left_behind: bool
     """True if this replica has no state, and a peer is in a later epoch. It can neither enter that epoch nor vote."""
@@ -81,11 +81,16 @@ class Facts(NamedTuple):
     """The last checkpoint executed here. `newest` numbers this replica's newest snapshot, and `held` a majority's."""
     newest: int
     held: int
-    is_writing: bool
+    writing: int
+    """The checkpoint of the snapshot that is being written, or 0. Later checkpoints get no snapshot meanwhile."""
     has_failed: bool
     """True if the last snapshot has failed, and no snapshot is being written."""
     durable: int
     """A number that grows whenever the disk has synced."""
+
+    @property
+    def is_writing(self) -> bool:
+        return self.writing > 0
 
     @property
     def is_on_disk(self) -> bool:
@@ -207,7 +212,7 @@ def facts_of(driver: Driver) -> Facts:
         checkpoint=snapshots.checkpoint,
         newest=0 if (manifest := snapshots.newest) is None else manifest.number,
         held=snapshots.held,
-        is_writing=snapshots.is_writing,
+        writing=snapshots.writing_number,
         has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),
         durable=driver.store.durable,
     )

@@ -80,7 +80,7 @@ def _after_all_calls(facts: Facts) -> int:
     """Return the first checkpoint whose snapshot at this replica includes all calls so far."""
     if facts.is_on_disk:
         return facts.newest
-    return facts.checkpoint if facts.is_saved and facts.is_writing else facts.checkpoint + 1
+    return facts.writing if facts.is_saved and facts.is_writing else facts.checkpoint + 1
 
 
 def usable_from(facts: Facts, in_force: InForce) -> int:
