@@ -103,6 +103,14 @@ class LeaderConfig:
     """The name of the replica that should lead. None means any."""
 
 
+_OLDER_FIELDS: Final = (
+    *("cluster", "replicas", "protocol", "secret", "password", "password_source", "next_password", "peer_key"),
+    *("trusted_network", "users", "login", "tls", "limits", "observe", "leader", "cluster_id", "sentinel"),
+    *("is_pinned", "is_of_endpoints"),
+)
+"""The fields of a `Config` that 0.13.0 has pickled, in their order."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The validated configuration of a cluster. In a running cluster, the stored members and protocol override it."""
@@ -179,10 +187,9 @@ class Config:
 
     def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
         if isinstance(state, list):
-            older = [each.name for each in fields(self) if each.name != "next_peer_key"]
-            if len(state) != len(older):
+            if len(state) != len(_OLDER_FIELDS):
                 raise ConfigError("this Config was pickled before 0.13.0, with other fields: load its cluster.toml")
-            state = dict(zip(older, state, strict=True), next_peer_key=None)
+            state = dict(zip(_OLDER_FIELDS, state, strict=True), next_peer_key=None)
         for name, value in state.items():
             object.__setattr__(self, name, value)
 
