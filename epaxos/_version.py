@@ -2,4 +2,4 @@
 
 from typing import Final
 
-VERSION: Final = "0.13.0"
+VERSION: Final = "0.14.0"
