@@ -31,12 +31,23 @@ from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.empty import EmptyMachine
 from epaxos.node.backup.export import executed_batches
-from epaxos.node.backup.file import Backup, Draft, Manifest, Pipe, Progress, Standing, belongs, open_output, quiet
+from epaxos.node.backup.file import (
+    Backup,
+    Draft,
+    Manifest,
+    Pipe,
+    Progress,
+    Standing,
+    belongs,
+    may_end_early,
+    open_output,
+    quiet,
+)
 from epaxos.node.backup.histories import Histories
 from epaxos.node.backup.playback import mixed_methods
 from epaxos.node.backup.survivor_engines import SurvivorCluster, SurvivorEngine
 from epaxos.node.backup.survivors import Survivor, blaming, open_survivors
-from epaxos.packing import count_commands
+from epaxos.packing import count_commands, read_mask
 from epaxos.protocols.interface import Evidence
 from epaxos.protocols.registry import spec_of
 from epaxos.quorums import quorums
@@ -360,12 +371,18 @@ class Recovery:
                 return
 
     @property
+    def _salvaged_scripts(self) -> int:
+        """The batches with writes that a wrong guess of the order may end at another command than before."""
+        return sum(may_end_early(batch) and 0 in read_mask(batch.packed) for _, batch in self._salvaged.values())
+
+    @property
     def _is_complete(self) -> bool:
-        """True if every commit reached a survivor and is in the backup, and no later epoch can exist."""
+        """True if every commit reached a survivor and takes effect in the backup, and no later epoch can exist."""
         last = self._last
         smallest = min(spec_of(last.protocol).quorums(last.n, last.options).commit, quorums(last.n).majority)
         meets_every_quorum = len(self._cluster.voters) + smallest > last.n
-        return self._had_quorum or (meets_every_quorum and self._can_salvage and not self._has_open_stop)
+        keeps_all = self._can_salvage and not self._has_open_stop and not self._salvaged_scripts
+        return self._had_quorum or (meets_every_quorum and keeps_all)
 
     @property
     def _is_cut(self) -> bool:
@@ -414,6 +431,7 @@ class Recovery:
                 for key, source in sorted(each.substituted.items())
             ],
             "missing_batches": self._missing,
+            "salvaged_scripts": self._salvaged_scripts,
             "open_change": self._has_open_stop,
         }
 

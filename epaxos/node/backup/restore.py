@@ -16,11 +16,11 @@ import shutil
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 
-from epaxos.command import HEADER, READ, SESSION_OPEN_OP, TRIES_SINCE, WHOLE, Batch, Command, Entry, stands_alone
+from epaxos.command import HEADER, READ, SESSION_OPEN_OP, WHOLE, Batch, Command, Entry, stands_alone
 from epaxos.engine.apply.applied_log import LoggedBatch
 from epaxos.engine.apply.applier import Applier
 from epaxos.engine.epochs.configuration import Configuration, Member, pack_stop
@@ -41,7 +41,18 @@ from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, Frontier, InstanceId, Lane, MemberId
 from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.machines.empty import EmptyMachine
-from epaxos.node.backup.file import Backup, Manifest, Progress, Source, Standing, megabytes, name_of, open_backup, quiet
+from epaxos.node.backup.file import (
+    Backup,
+    Manifest,
+    Progress,
+    Source,
+    Standing,
+    may_end_early,
+    megabytes,
+    name_of,
+    open_backup,
+    quiet,
+)
 from epaxos.node.config import Config
 from epaxos.node.peers.hello import fingerprint
 from epaxos.packing import (
@@ -374,17 +385,22 @@ class Skipping:
 
 
 def _check_scripts(backup: Backup, skipping: Skipping) -> None:
-    """Raise ConfigError if a batch with scripts depends on a skipped command, and keeps a write. It uses up `skipping`.
+    """Raise ConfigError if a batch that `may_end_early` depends on a skip, and keeps a write. It uses up `skipping`.
 
-    The state decides whether a script is postponed, with the rest of its batch. But the log has their second try only
-    if the old state has postponed them. No replica can have run a batch that depends on a command which stops them all.
+    An earlier one counts too if an applied batch with a skip repeats one of its numbers in a FIFO session.
+    `_Bystanders` runs no script, so it would take those second tries for copies of executed commands.
     """
     changed: set[int] = set()
     has_changed_all = False
-    named = []
-    for _, logged in backup.logged():
+    named: dict[BatchNumber, Standing] = {}
+    tried: dict[tuple[SessionId, int], tuple[BatchNumber, Standing]] = {}
+    for standing, logged in backup.logged():
         batch = logged.batch
         restored = skipping.of(logged)
+        if restored is not logged and standing is Standing.APPLIED:
+            named.update(tried[number] for number in _fifo_numbers(batch) if number in tried)
+        if may_end_early(batch):
+            tried |= dict.fromkeys(_fifo_numbers(restored.batch), (batch.name, standing))
         reads, writes, whole_read, whole_write = footprint(batch.data, HEADER.size)
         depends = has_changed_all or (changed if whole_read or whole_write else changed & (reads | writes))
         if (restored is logged and not depends) or stands_alone(batch.packed):
@@ -392,13 +408,22 @@ def _check_scripts(backup: Backup, skipping: Skipping) -> None:
         changed |= writes
         has_changed_all |= whole_write
         kept = (is_read for at, is_read in enumerate(read_mask(batch.packed)) if at not in restored.voids)
-        if batch.allowance is not None and batch.version >= TRIES_SINCE and not all(kept):
-            named.append(f"--skip {_text(batch.name)}")
+        if may_end_early(batch) and not all(kept):
+            named[batch.name] = standing
     if named:
+        options = " ".join(f"--skip {_text(name)}" for name in islice(named, NAMED_MAX))
+        applied = [*named.values()].count(Standing.APPLIED)
         raise ConfigError(
             f"batches with scripts depend on what is skipped ({len(named)}), so their commands could take effect "
-            f"twice or not at all. Restore without --skip, or omit them too: add `{' '.join(named[:NAMED_MAX])}`"
+            f"twice or not at all. Restore without --skip, or omit them too: add `{options}`"
+            + f". That loses acknowledged writes, since a replica has applied {applied} of them"
+            * bool(applied)
         )
+
+
+def _fifo_numbers(batch: Batch) -> list[tuple[SessionId, int]]:
+    stamps = stamps_of(batch.data) if batch.engine_entries and not stands_alone(batch.packed) else ()
+    return [(each.session, each.number) for each in stamps if isinstance(each, Stamp) and each.fifo]
 
 
 class _Bystanders:
