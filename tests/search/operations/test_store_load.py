@@ -72,6 +72,13 @@ MUTANTS = {
         "client = self._client; client.reads_here = not (client.watched or self._outstanding)",
         "not strictly serializable",
     ),
+    "a-first-try-stays": Mutant("Appends", "kv.scripting.calls:Host.undo", "self.journal.undo()", "pass", "doubled"),
+    "a-postponed-transaction-stays": Mutant(
+        "Appends", "kv.commands.transactions:_run_recorded", "journal.undo()", "pass", "doubled"
+    ),
+    "a-first-try-is-overtaken": Mutant(
+        "Appends", "kv.keyspace.budget:Budget.end", "self.ended.add(_only_reads(command))", "pass", "overtakes"
+    ),
     "a-retry-has-a-new-number": Mutant(
         "Counters",
         "client:Client._call",

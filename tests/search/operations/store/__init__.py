@@ -32,7 +32,8 @@ seeds have no fault at all, since a fault excuses a push-back.
 
 The workloads, and what they check:
 
-- appends: commands, `MULTI`, scripts and `WATCH` are strictly serializable; pipelines and FIFO clients keep their order
+- appends: commands, `MULTI`, `WATCH` and scripts, also in two tries, are strictly serializable; pipelines and FIFO
+  clients keep their order
 - bank: transfers under `WATCH` keep the sum
 - counters: a retried write takes effect once, and has its own reply
 - scans: `SCAN` returns each key that stays once

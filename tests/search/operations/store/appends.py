@@ -22,8 +22,10 @@ for i = 1, #KEYS do
   if ARGV[i] ~= '' then redis.call('APPEND', KEYS[i], ARGV[i]) end
   lists[i] = redis.call('GET', KEYS[i])
 end
+if ARGV[#KEYS + 1] == 'long' then string.find(string.rep('x', 2e4), string.rep('y', 2e4)) end
 return lists
 """
+"""A long call counts more steps than a first try has, but takes little time. It must be undone, and tried again."""
 _SWAP: Final = """
 if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
 return redis.call('SET', KEYS[1], ARGV[2])
@@ -62,8 +64,7 @@ class Appends(Workload):
                 return ("MGET", *keys), {}, keys
             case 1:
                 appends = {key: element for key in keys if rng.random() < 0.6}
-                elements = (appends.get(key, b"") for key in keys)
-                return ("EVAL", _APPEND_AND_READ, len(keys), *keys, *elements), appends, keys
+                return _script(rng, keys, appends), appends, keys
             case _:
                 return ("APPEND", keys[0], element), {keys[0]: element}, []
 
@@ -88,7 +89,8 @@ class Appends(Workload):
     async def _transact(self, user: Plain, rng: Random) -> None:
         appends = dict.fromkeys(rng.sample(KEYS, 2), b"%d," % self.sites.unique())
         body = (("APPEND", key, element) for key, element in appends.items())
-        *_, call = await user.send(("MULTI",), *body, ("MGET", *KEYS), ("EXEC",))
+        read = ("MGET", *KEYS) if rng.random() < 0.5 else _script(rng, KEYS, {})
+        *_, call = await user.send(("MULTI",), *body, read, ("EXEC",))
         if call.is_done and call.reply is None:
             raise Violation(f"an EXEC without WATCH is nil: {call}")
         self._effects.append(_Effect(call, appends, _lists(KEYS, call.reply[-1]) if call.is_done else {}))
@@ -139,6 +141,11 @@ class Appends(Workload):
         appends = (Append(key.encode(), element) for key, element in effect.appends.items())
         reads = (Read(key.encode(), elements) for key, elements in effect.seen.items())
         return Transaction(str(call), begun, call.ended if call.is_done else None, (*appends, *reads))
+
+
+def _script(rng: Random, keys: Sequence[str], appends: dict[str, bytes]) -> Words:
+    elements = (appends.get(key, b"") for key in keys)
+    return "EVAL", _APPEND_AND_READ, len(keys), *keys, *elements, rng.choice(["short", "long"])
 
 
 def _lists(keys: Sequence[str], values: Sequence[bytes | None]) -> _Lists:
