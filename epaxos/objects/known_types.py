@@ -44,10 +44,15 @@ class KnownTypes:
         """Returns the type that has this name in the source, such as `Order.Status`, or None."""
         self.sentinel_named: Callable[[str], object] = functools.lru_cache(NAMES_MAX)(self._sentinel_named)
         """Likewise for a `sentinel`."""
-        self.records = self._search()
-        """The records of the first kind. Of two with one name, the first counts."""
-        methods = [hint for cls in classes for each in _marked(cls) for hint in hints_of(each).values()]
-        named = [*self._attribute_hints(hints_of), *methods]
+        older = self._older_records()
+        found = _records(self._candidates(hints_of), set(converted), _is_record_or_model)
+        self.records = list(dict.fromkeys([*older, *found]))
+        """The records of the first kind. Of two with one name, the first counts. So stored names keep their meaning."""
+        older_hints = [hint for kind in older for hint in complete_hints_of(kind).values()]
+        older_classes = classes_in([*self._named(complete_hints_of), *older_hints], opens_aliases=False)
+        self.older = {*older, *converted, *(kind for each in older_classes for kind in standard_converters(each))}
+        """See `Finder.older`."""
+        named = self._named(hints_of)
         self.annotated = set(records_in(named))
         """The records that an annotation names. The others may be in the state, or only happen to be in a module."""
         named += (hint for kind in self.records for hint in hints_of(kind).values())
@@ -59,19 +64,18 @@ class KnownTypes:
         }
         """The standard converters for the classes that an annotation names."""
 
-    def _search(self) -> list[type]:
-        """Return the records that the annotations and the loaded globals lead to.
-
-        Stored data may be from a release that knew no models, or saw through no alias. Its names keep their meaning,
-        since the types that such a release has found come first.
-        """
-        older = [*self._candidates(complete_hints_of)]
-        found = [
-            *_records(older, set(), is_record, is_older=True),
-            *_records(older, set(self._converted), _is_record_or_model, is_older=True),
-            *_records(self._candidates(hints_of), set(self._converted), _is_record_or_model),
+    def _older_records(self) -> list[type]:
+        """Return the records that a release before 0.14.0 has found. Those of one that knew no models come first."""
+        candidates = [*self._candidates(complete_hints_of)]
+        return [
+            *_records(candidates, set(), is_record, is_older=True),
+            *_records(candidates, set(self._converted), _is_record_or_model, is_older=True),
         ]
-        return list(dict.fromkeys(found))
+
+    def _named(self, hints: Callable[[Any], dict[str, Any]]) -> list[Any]:
+        """Return the annotations of the attributes and the marked methods."""
+        methods = (hint for cls in self._classes for each in _marked(cls) for hint in hints(each).values())
+        return [*self._attribute_hints(hints), *methods]
 
     def _candidates(self, hints: Callable[[Any], dict[str, Any]]) -> Iterator[Any]:
         for cls in self._classes:

@@ -27,13 +27,16 @@ _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 def encode_signature(signature: Signature, hints: Mapping[str, Any], codec: Codec) -> bytes:
-    """Return the bytes of a signature whose parameters have these type hints."""
+    """Return the bytes of a signature whose parameters have these type hints.
+
+    Logged calls have these bytes. So only the types of `Codec.older` count, or an unedited method would look changed.
+    """
     rows = []
     for name, each in signature.parameters.items():
-        annotation = annotation_of(hints.get(name), codec.forms)
+        annotation = annotation_of(hints.get(name), codec.older.forms)
         if annotation and each.kind in _VARIADIC:
             annotation = [["tuple", annotation, None] if each.kind is each.VAR_POSITIONAL else ["dict", [], annotation]]
-        rows.append([name, int(each.kind), _default(each.default, codec), annotation])
+        rows.append([name, int(each.kind), _default(each.default, codec.older), annotation])
     return cbor2.dumps(rows)
 
 

@@ -205,6 +205,25 @@ def test_name_for_type_checkers_hides_no_other_annotation_and_changes_no_stored_
     assert [row[3] for row in cbor2.loads(schema.methods["add"].encoded_signature)] == [[], []]
 
 
+@pytest.mark.parametrize(
+    ("parameter", "stored"),
+    [
+        ("job=shop_models.Job.State.NEW", "State"),
+        ("job: State = shop_models.Job.State.NEW", "State"),
+        ("job=(shop_models.Point(1, 2),)", "tuple"),
+        ("job=ipaddress.IPv4Address(1)", "IPv4Address"),
+        pytest.param("job: frozendict = frozendict()", "frozendict", marks=needs_3_15),
+        pytest.param("job=sentinel_of_app", "sentinel", marks=needs_3_15),
+    ],
+)
+def test_default_of_a_type_that_0_13_0_lacks_has_its_stored_signature(start, parameter, stored):
+    """With another text, an unedited class could not run the logged calls that leave the argument out."""
+    head = "import ipaddress, shop_models\ntype State = shop_models.Job.State"
+    head += "\nsentinel_of_app = sentinel('sentinel_of_app')" * (stored == "sentinel")
+    method = schema_of(start(app=app(head).replace("job=None", parameter), models=MODELS)).methods["add"]
+    assert cbor2.loads(method.encoded_signature) == [["job", 1, stored, []]]
+
+
 NEW_DEFAULTS = """
 import dataclasses, pydantic_core
 UNSET = sentinel("UNSET")
