@@ -5,7 +5,7 @@ import functools
 import types
 import typing
 from annotationlib import Format
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -182,13 +182,25 @@ def dropped_field(schema: Schema, arguments: Any) -> str:
     The worker may have read that record, and dropped the unknown field. Its write would reset the field.
     """
     returned = _returned_records(schema, schema.codec.tables)
-    left = [arguments] if returned else []
+    for name, plain in _tagged(arguments) if returned else ():
+        if (record := returned.get((plain.tag, name))) and (lacked := _lacked_fields(schema, plain, *record)):
+            return f"{name}.{min(lacked)}"
+    return ""
+
+
+def newer_type(schema: Schema, calls: Iterable[bytes]) -> str:
+    """Return the name of a type in some encoded calls that `Codec.older` lacks, or an empty text."""
+    known = schema.codec.older.tables.named
+    return next((name for name, plain in _tagged([*map(cbor2.loads, calls)]) if (plain.tag, name) not in known), "")
+
+
+def _tagged(arguments: Any) -> Iterator[tuple[str, cbor2.CBORTag]]:
+    """Yield each value with a form in some undecoded arguments, after the name of its type."""
+    left = [arguments]
     for plain in left:
         if isinstance(plain, cbor2.CBORTag):
             name, *items = plain.value
-            if (record := returned.get((plain.tag, name))) and (lacked := _lacked_fields(schema, plain, *record)):
-                return f"{name}.{min(lacked)}"
+            yield name, plain
             left += items
         elif type(plain) not in SCALARS:
             left += plain.values() if isinstance(plain, Mapping) else plain
-    return ""
