@@ -14,6 +14,7 @@ name means does not depend on the modules that a process happens to have importe
 import functools
 import importlib
 import inspect
+import itertools
 import sys
 import types
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -105,6 +106,15 @@ class KnownTypes:
 
         found = self._defined(name, is_wanted)
         return found or next(filter(is_wanted, _imported(["pydantic_core"], name)), None)
+
+    def import_class(self, module: str, name: str) -> None:
+        """As `Finder.import_class`. A peer has named the module, so only what the release would import is run.
+
+        That may be a package around it, as `json` for `json.decoder`.
+        """
+        imports = {*STANDARD_MODULES, *(name for each in modules_of(self._classes).values() for name in each.imports)}
+        around = itertools.accumulate(module.split("."), "{}.{}".format)
+        list(_imported((each for each in around if any(f"{x}.".startswith(f"{each}.") for x in imports)), name))
 
     def _defined(self, name: str, is_wanted: Callable[[Any], bool]) -> Any:
         """Return what the module of the class has under a name, or else the one value that the release defines."""

@@ -10,6 +10,7 @@ import pytest
 import epaxos
 from epaxos.machines.spool import Spool
 from epaxos.objects.encoding.hint_checks import dropped_field, readable, unreadable, unsaveable
+from epaxos.objects.outcomes import error_of, raised
 from epaxos.objects.schema import schema_of
 from epaxos.objects.state import ObjectState
 from tests.support.pythons import needs_3_15
@@ -113,6 +114,24 @@ def test_record_of_the_release_comes_back_in_a_process_that_has_not_used_it(star
     cls = start()
     result = schema_of(cls).codec.dumps_result(cls().add())
     assert repr(schema_of(start()).codec.loads(result)) == repr(job)
+
+
+@pytest.mark.parametrize(("module", "name"), [("shop_errors", "SoldOut"), ("tabnanny", "NannyNag")])
+def test_exception_has_its_class_in_a_process_that_has_not_imported_its_module(start, monkeypatch, module, name):
+    """After `lazy import`, an `except` loads the module only once the exception has been made."""
+    errors = "class SoldOut(Exception): pass"
+    cls = start(app=app("", body=f"import {module}; raise {module}.{name}(1, 2, 3)"), errors=errors)
+    with pytest.raises(Exception, match="1, 2, 3") as caught:
+        cls().add()
+    outcome = cbor2.loads(raised(caught.value, schema_of(cls).codec, is_legacy=False))
+    monkeypatch.delitem(sys.modules, module)
+    assert type(error_of(schema_of(start()).codec, outcome)) is getattr(importlib.import_module(module), name)
+
+
+def test_exception_imports_no_module_that_the_release_does_not_import(start):
+    codec = schema_of(start(app=app(), models=MODELS, script="class SoldOut(Exception): pass")).codec
+    outcome = raised(type("SoldOut", (KeyError,), {"__module__": "shop_script"})(), codec, is_legacy=False)
+    assert type(error_of(codec, cbor2.loads(outcome))) is KeyError and "shop_script" not in sys.modules
 
 
 def test_same_code_as_bytecode_loads_the_snapshot_of_its_source(start, tmp_path):
