@@ -360,12 +360,6 @@ class Snapshots:
         return self._writing is not None or self._finished is not None
 
     @property
-    def writing_number(self) -> int:
-        """The checkpoint of the snapshot that is being written, or 0."""
-        manifest = self._finished if self._writing is None else self._writing.manifest
-        return 0 if manifest is None else manifest.number
-
-    @property
     def is_busy(self) -> bool:
         """True while no snapshot can begin. There are at most two, since each takes the state's size on the disk."""
         return self.is_writing or len(self.manifests) > 1

@@ -72,7 +72,7 @@ class Facts(NamedTuple):
     """True if a voter has reported another release."""
     has_state: bool
     is_saved: bool
-    """True if no call has changed the state since the last snapshot began."""
+    """True if no call has changed the state since the checkpoint `frozen`."""
     declines_snapshot: bool
     is_left_behind: bool
     """True if this replica has no state, and a peer is in a later epoch. It can neither enter that epoch nor vote."""
@@ -81,16 +81,14 @@ class Facts(NamedTuple):
     """The last checkpoint executed here. `newest` numbers this replica's newest snapshot, and `held` a majority's."""
     newest: int
     held: int
-    writing: int
-    """The checkpoint of the snapshot that is being written, or 0. Later checkpoints get no snapshot meanwhile."""
+    frozen: int
+    """The last checkpoint whose state was frozen or loaded."""
+    is_writing: bool
+    """True while the snapshot of `frozen` is being written. Later checkpoints get no snapshot meanwhile."""
     has_failed: bool
     """True if the last snapshot has failed, and no snapshot is being written."""
     durable: int
     """A number that grows whenever the disk has synced."""
-
-    @property
-    def is_writing(self) -> bool:
-        return self.writing > 0
 
     @property
     def is_on_disk(self) -> bool:
@@ -99,7 +97,7 @@ class Facts(NamedTuple):
         `is_saved` is not enough. If the last checkpoint's snapshot is unfinished or has failed, the next release starts
         from the previous snapshot, and finds the old calls between the two.
         """
-        return self.is_saved and not self.is_writing and not self.has_failed
+        return self.is_saved and self.newest >= self.frozen
 
 
 def may_get_snapshot(facts: Facts) -> bool:
@@ -212,7 +210,8 @@ def facts_of(driver: Driver) -> Facts:
         checkpoint=snapshots.checkpoint,
         newest=0 if (manifest := snapshots.newest) is None else manifest.number,
         held=snapshots.held,
-        writing=snapshots.writing_number,
+        frozen=snapshots.frozen,
+        is_writing=snapshots.is_writing,
         has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),
         durable=driver.store.durable,
     )

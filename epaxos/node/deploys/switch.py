@@ -78,9 +78,7 @@ class Switch:
 
 def _after_all_calls(facts: Facts) -> int:
     """Return the first checkpoint whose snapshot at this replica includes all calls so far."""
-    if facts.is_on_disk:
-        return facts.newest
-    return facts.writing if facts.is_saved and facts.is_writing else facts.checkpoint + 1
+    return facts.frozen if facts.is_saved else facts.checkpoint + 1
 
 
 def usable_from(facts: Facts, in_force: InForce) -> int:

@@ -209,7 +209,7 @@ async def test_a_stop_waits_for_peers_that_take_twice_as_long_but_not_for_hung_o
         deploy.answered(True)
         for now_s in count(1):
             is_writing, is_held = now_s < own_s, now_s >= max(own_s, slowness * own_s)
-            facts = before._replace(now_s=now_s, durable=before.durable + min(now_s, own_s), writing=int(is_writing))
+            facts = before._replace(now_s=now_s, durable=before.durable + min(now_s, own_s), is_writing=is_writing)
             deploy.step(facts._replace(checkpoint=8, newest=8 - is_writing, held=7 + is_held, is_saved=True), Due())
             if deploy.stage is snapshots.Stage.STOPPED:
                 break
@@ -228,7 +228,7 @@ async def test_a_stop_of_the_last_voters_awaits_a_later_snapshot_that_is_being_w
     for _ in "barrier", "checkpoint":
         deploy.step(facts._replace(is_saved=False), Due())
         deploy.answered(True)
-    deploy.step(facts._replace(checkpoint=9, newest=8, held=8, writing=9, is_saved=True), Due())
+    deploy.step(facts._replace(checkpoint=9, newest=8, held=8, is_writing=True, is_saved=True), Due())
     assert deploy.stage is snapshots.Stage.SAVING
     deploy.step(facts._replace(checkpoint=9, newest=9, held=8, is_saved=True), Due())
     assert deploy.stage is snapshots.Stage.STOPPED
