@@ -81,6 +81,8 @@ class Facts(NamedTuple):
     """The last checkpoint executed here. `newest` numbers this replica's newest snapshot, and `held` a majority's."""
     newest: int
     held: int
+    common: int
+    """As `held`, but the snapshot need not be one of this replica."""
     frozen: int
     """The last checkpoint whose state was frozen or loaded."""
     is_writing: bool
@@ -210,6 +212,7 @@ def facts_of(driver: Driver) -> Facts:
         checkpoint=snapshots.checkpoint,
         newest=0 if (manifest := snapshots.newest) is None else manifest.number,
         held=snapshots.held,
+        common=snapshots.common,
         frozen=snapshots.frozen,
         is_writing=snapshots.is_writing,
         has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),

@@ -93,7 +93,7 @@ class Handover:
         due = self._switch.due(facts, in_force) if in_force and may_switch else switch.Due()
         effects = self._deploy.step(facts, due)
         if facts.has_state:  # otherwise it announces the snapshot that it is to fetch
-            driver.announce(awaited_checkpoint=self._deploy.awaited and max(self._deploy.awaited, facts.newest))
+            driver.announce(awaited_checkpoint=self._deploy.announced(facts))
         takes_calls = is_ruled and facts.has_state and (in_force is None or in_force.is_own)
         driver.announce(may_call=takes_calls and not self._deploy.is_quiet)
         if in_force and is_ruled:
@@ -114,7 +114,7 @@ class Handover:
         driver = self._driver
         cause = driver.readiness.other_release
         if facts.has_state:
-            usable_from = switch.usable_from(facts, in_force)
+            usable_from = self._switch.usable_from(facts, in_force)
             driver.announce(runs_calls=in_force.is_own, in_force=in_force.hash, usable_from=usable_from)
             self._replica.dispatcher.was_in_force |= in_force.is_own
         elif cause is not None and not facts.is_fetching:

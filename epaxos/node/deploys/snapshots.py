@@ -161,6 +161,10 @@ class Deploy:
         is_idle = self.stage in (Stage.OPEN, Stage.STOPPED) and not self.awaited and awaited <= facts.newest
         return Effects(request, unthrottles, is_idle, wake_s if self.stage is before else facts.now_s)
 
+    def announced(self, facts: Facts) -> int:
+        """Return `Report.awaited_checkpoint`. A stop needs a majority for its own snapshot, which may be later."""
+        return max(self.awaited, facts.newest) if self.stage is Stage.SAVING else self.awaited
+
     def _on(self, event: Event, awaited: int = 0) -> None:
         self.stage = TRANSITIONS[self.stage][event]
         self.awaited = awaited

@@ -52,6 +52,8 @@ class Switch:
 
     def __init__(self) -> None:
         self._again_s = 0.0
+        self._after_closes: dict[int, int] = {}
+        """The result of `_after_close`, by `InForce.switches` of the last close."""
 
     def due(self, facts: Facts, in_force: InForce) -> Due:
         """Return the next step of a voter with a state."""
@@ -66,24 +68,31 @@ class Switch:
         may_hand_over = _can_hand_over(facts) or any(each.is_loading for each in facts.others)
         if in_force.last.hash == own.hash and (wanted in ("", own.hash) or not may_hand_over):
             return Due(in_force.switch_to(own))  # the log has no calls of another release, so it needs no snapshot
-        is_held = facts.is_on_disk and facts.held >= facts.newest
-        return Due(in_force.switch_to(own) if wanted == own.hash and is_held else None, _after_all_calls(facts))
+        awaited = self._after_close(facts, in_force)
+        is_held = min(facts.newest, facts.common) >= awaited
+        return Due(in_force.switch_to(own) if wanted == own.hash and is_held else None, awaited)
+
+    def usable_from(self, facts: Facts, in_force: InForce) -> int:
+        """Return `Report.usable_from` of a voter with a state."""
+        first = self._after_close(facts, in_force) if in_force.is_closed else facts.newest
+        return 0 if facts.has_failed else max(1, first)
+
+    def _after_close(self, facts: Facts, in_force: InForce) -> int:
+        """Return the first checkpoint that this voter knows to follow the close. Later snapshots do not raise it.
+
+        Say that VA writes snapshot 8 and IR 9, each while the other is busy. If IR awaited a majority for 9, VA would
+        replace 8 by 10 and await that, and so on for ever. No snapshot would last until it is fetched.
+        """
+        known = self._after_closes.get(in_force.switches, NEVER)
+        first = min(known, facts.frozen if facts.is_saved else facts.checkpoint + 1)
+        self._after_closes = {in_force.switches: first}
+        return first
 
     def _retried(self, facts: Facts) -> int:
         if not facts.has_failed or facts.now_s < self._again_s:
             return 0
         self._again_s = facts.now_s + AGAIN_S
         return facts.checkpoint + 1
-
-
-def _after_all_calls(facts: Facts) -> int:
-    """Return the first checkpoint whose snapshot at this replica includes all calls so far."""
-    return facts.frozen if facts.is_saved else facts.checkpoint + 1
-
-
-def usable_from(facts: Facts, in_force: InForce) -> int:
-    """Return `Report.usable_from` of a voter with a state."""
-    return 0 if facts.has_failed else max(1, _after_all_calls(facts) if in_force.is_closed else facts.newest)
 
 
 def sought(facts: Facts, own: Release, *, takes_any: bool) -> int:
