@@ -87,10 +87,15 @@ class Facts(NamedTuple):
     """The last checkpoint whose state was frozen or loaded."""
     is_writing: bool
     """True while the snapshot of `frozen` is being written. Later checkpoints get no snapshot meanwhile."""
-    has_failed: bool
-    """True if the last snapshot has failed, and no snapshot is being written."""
+    is_failing: bool
+    """True from a failed snapshot until another is complete, or the disk has room again."""
     durable: int
     """A number that grows whenever the disk has synced."""
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the last snapshot has failed, and no snapshot is being written."""
+        return self.is_failing and not self.is_writing
 
     @property
     def is_on_disk(self) -> bool:
@@ -215,6 +220,6 @@ def facts_of(driver: Driver) -> Facts:
         common=snapshots.common,
         frozen=snapshots.frozen,
         is_writing=snapshots.is_writing,
-        has_failed=not snapshots.is_writing and bool(snapshots.status()["snapshot_failure"]),
+        is_failing=bool(snapshots.status()["snapshot_failure"]),
         durable=driver.store.durable,
     )

@@ -42,8 +42,8 @@ def majority_release(facts: Facts, own: Release) -> str:
 
 
 def _can_hand_over(facts: Facts) -> bool:
-    """True if enough voters can take the snapshot of a switch."""
-    able = sum(each.is_linked and each.report.usable_from > 0 for each in facts.others) + (not facts.has_failed)
+    """True if enough voters can take the snapshot of a switch. After a failure, a voter must first succeed at one."""
+    able = sum(each.is_linked and each.report.usable_from > 0 for each in facts.others) + (not facts.is_failing)
     return are_enough(able, len(facts.others) + 1)
 
 
@@ -75,7 +75,7 @@ class Switch:
     def usable_from(self, facts: Facts, in_force: InForce) -> int:
         """Return `Report.usable_from` of a voter with a state."""
         first = self._after_close(facts, in_force) if in_force.is_closed else facts.newest
-        return 0 if facts.has_failed else max(1, first)
+        return 0 if facts.is_failing else max(1, first)
 
     def _after_close(self, facts: Facts, in_force: InForce) -> int:
         """Return the first checkpoint that this voter knows to follow the close. Later snapshots do not raise it.
