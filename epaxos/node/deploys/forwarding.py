@@ -33,7 +33,7 @@ LOOK_S: Final = 0.1
 STALLED_S: Final = 2.0
 """The longest time before a call tries again, if no voter runs the release in force."""
 GRACE_S: Final = 1.0
-"""A request times out this much later than the peer's engine, since only that engine knows if it was proposed."""
+"""A reply is late this much after the timeout of the peer's engine, which alone knows if a call was proposed."""
 _ERRORS: Final[dict[str, type[Exception]]] = {
     "rejected": Rejected,
     "applied": Applied,
@@ -117,7 +117,11 @@ class Forwarder:
         return await (self._ask("session", packed) if self.only_votes else self._dispatcher.ask_packed(packed))
 
     async def _ask(self, *request: Any) -> bytes:
-        """Return the peer's reply, or raise its error. Raises Unknown if the link ends."""
+        """Return the peer's reply, or raise its error. Raises Unknown if the link ends.
+
+        A late reply may be lost, or only large for its link. So a call is repeated under the same number, and the first
+        reply still counts. The opening of a session is not repeated, since that would reset its numbers.
+        """
         peer = self._nearest()
         number = next(self._numbers)
         data = cbor.dumps([number, *request])
@@ -128,15 +132,23 @@ class Forwarder:
         self._waiting[number], replies = trio.open_memory_channel(1)
         self._waiting_bytes += len(data)
         links = peer.inbound, peer.outbound
-        peer.send_forwarded(data)
+        copies = 0
+        late_s = trio.current_time()
         try:
-            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):
-                while peer.is_linked and (peer.inbound, peer.outbound) == links and self._dispatcher.attached:
-                    with trio.move_on_after(LOOK_S):
-                        kind, *found = await replies.receive()
-                        if kind in _ERRORS:
-                            raise _ERRORS[kind](*found)
-                        return bytes(found[0])
+            while peer.is_linked and (peer.inbound, peer.outbound) == links and self._dispatcher.attached:
+                if trio.current_time() >= late_s:
+                    if copies and request[0] == "session":
+                        break
+                    peer.send_forwarded(data)
+                    copies += 1
+                    late_s += copies * (self._dispatcher.timeout_s + GRACE_S)
+                with trio.move_on_after(LOOK_S):
+                    kind, *found = await replies.receive()
+                    if kind == "rejected" and copies > 1:  # another copy may have taken effect
+                        break
+                    if kind in _ERRORS:
+                        raise _ERRORS[kind](*found)
+                    return bytes(found[0])
         finally:
             del self._waiting[number]
             self._waiting_bytes -= len(data)
@@ -191,7 +203,7 @@ class Forwarder:
     async def _serve(self, peer: Peer, number: int, request: list[Any]) -> None:
         reply: list[Any] = ["unknown", "no result in time"]
         try:
-            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):  # the peer has given up by then
+            with trio.move_on_after(self._dispatcher.timeout_s + GRACE_S):  # the peer repeats it by then
                 reply = ["reply", await self._answer(peer, request)]
         except Rejected as error:
             is_local = error.reason == "closed" or isinstance(error, NoState)  # another voter may take the call
