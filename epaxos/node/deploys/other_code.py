@@ -81,5 +81,5 @@ def refusal(cause: OtherCode, *, is_alone: bool = False) -> MachineError:
     where = ", and stop it" if is_alone else " at a majority of the voters, and stop them"
     return MachineError(
         f"{cause.finding}. {lack} from after that call. Nothing is lost: start the release that made the call{where} "
-        f"cleanly before you deploy this one{cause.last_resort}"
+        f"cleanly before you deploy this one. That release cannot help if it logs `snapshot_failed`{cause.last_resort}"
     )

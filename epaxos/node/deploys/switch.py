@@ -126,8 +126,10 @@ def why_not_ready(facts: Facts, own: Release, cause: OtherCode | None) -> str:
     why = f"{AWAITS_CODE}{awaited}: {'; '.join(findings(facts, own)) or 'all voters have it'}"
     if cause is None:
         return why
-    if not can_fetch(facts) or not any(each.is_linked and each.report.usable_from for each in facts.others):
+    if not can_fetch(facts):
         why += f". Here {cause.finding}. If no voter can give a snapshot, {GO_BACK}"
+    elif not any(each.is_linked and each.report.usable_from for each in facts.others):
+        why += f". Here {cause.finding}. See `snapshot_failed` in the logs of the other voters"
     return why + cause.last_resort
 
 
