@@ -83,6 +83,11 @@ class Job(PatientWaiter):
         """The trio time at which a waiting job is given up. Each poll renews it, and a cancel sets it to -inf."""
         self.state = "waiting"
         """The job's phase: `waiting`, then `proposed`, and at last `done` or `failed`."""
+        self.patience_s = WAIT_S
+        """How long a failed precondition may keep the job in `proposed`, with drained voters. It then waits again.
+
+        The time doubles whenever that happens, since a learner on a slow disk needs longer after every drain.
+        """
         self.text = ""
         """The latest progress message."""
         self.error: EpaxosError | None = None
@@ -249,7 +254,7 @@ class ChangeRunner:
             if job.is_dry_run or self._is_in_force(job.change) or is_made():
                 return
             if job.change.remove:
-                job.state = "proposed"  # from here on, the job goes on even if its client disconnects
+                job.state = "proposed"  # the drain may disconnect the job's own client
                 await self._drain(job)
                 repeat_until_s = min(repeat_until_s, trio.current_time() + DRAIN_S)
                 undrained = self._undrained(job)
@@ -257,6 +262,8 @@ class ChangeRunner:
                 await self._overcome(job, check)
                 if is_made():
                     return
+                if job.state == "waiting":
+                    continue
                 # Drain again if a voter has resumed taking clients, as it does when its link to this replica breaks.
                 if self._undrained(job) - undrained and trio.current_time() < min(job.deadline_s, repeat_until_s):
                     continue
@@ -281,6 +288,7 @@ class ChangeRunner:
         shuts down.
         """
         kind, since_s = None, 0.0
+        began_s = trio.current_time()
         while True:
             now_s = trio.current_time()
             if self.nursery is None:
@@ -292,13 +300,17 @@ class ChangeRunner:
                 return
             if kind != (found.reason, found.wait_s, len(job.met)):  # a newly connected learner restarts the wait
                 kind, since_s = (found.reason, found.wait_s, len(job.met)), now_s
-            may_wait = job.state == "waiting" and not job.is_dry_run
-            wait_s = found.wait_s if may_wait else min(found.wait_s, WAIT_S)
+            wait_s = min(found.wait_s, WAIT_S) if job.is_dry_run else found.wait_s
             text = found.text + job.estimate(*found.work)
             if now_s >= min(since_s + wait_s, job.deadline_s):
                 would_wait = job.is_dry_run and found.wait_s > WAIT_S
                 outcome = "The change would wait for that" if would_wait else "Nothing was changed"
                 raise Rejected(found.reason, f"{text}. {outcome}")
+            if job.state == "proposed" and now_s >= began_s + job.patience_s:
+                job.state = "waiting"
+                job.patience_s *= 2
+                if job is self.active:
+                    self._membership.drain(())
             job.say(text if wait_s > WAIT_S or now_s - since_s > 1 else "checking the replicas")
             await trio.sleep(STEP_S)
 

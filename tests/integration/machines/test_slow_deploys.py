@@ -86,16 +86,6 @@ async def deploy(sites, cls, names, *, kill=False, is_repeated=False):
         await sites.start(cls, *names)
 
 
-async def replace_member(sites, name):
-    """Repeat the change, which waits only briefly for a learner on a slow disk that lags again after the drain."""
-    with trio.fail_after(120):
-        while True:
-            try:
-                return await sites.replica("VA").replace_member(name, timeout_s=120)
-            except Rejected as error:
-                assert f"{name} is catching up" in str(error)
-
-
 def has_failed_idle(replica):
     return not replica.machine.has_unsaved_calls and replica.status()["checkpoints"]["snapshot_failure"]
 
@@ -125,7 +115,7 @@ async def act(sites, action, is_repeated):
             await trio.sleep(2)
             await deploy(sites, Shop, ["CA"], kill=True)
         await until(lambda: "VA" in sites.at)
-        await replace_member(sites, "CA")
+        await sites.replica("VA").replace_member("CA", timeout_s=120)
         return Shop
     else:
         await deploy(sites, DearShop, ["CA"], kill=action == "one is killed", is_repeated=is_repeated)

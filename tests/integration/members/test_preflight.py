@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.engine.batching.memory.pressure import Pressure
+from epaxos.engine.preflight import WAIT_S
 from epaxos.node.config.limits import LimitsConfig
 from epaxos.node.health.memory_limit import MemoryLimit
 from epaxos.node.ports import admin
@@ -166,6 +167,30 @@ async def test_a_voter_that_dies_during_a_change_of_settings_is_replaced(
     join(cluster, "OR")
     await cluster.replicas["CA"].replace_member("IR", "OR")
     assert [name for name, _ in cluster.replicas["CA"].status()["voters"]] == ["CA", "VA", "OR"]
+
+
+async def test_a_change_outlasts_a_learner_that_is_away_after_each_drain(
+    autojump_clock: MockClock, cluster: Cluster
+) -> None:
+    """The voter that leaves takes clients again during the first wait."""
+
+    async def restart_learner() -> None:
+        while True:
+            await leaving.wait(takes_clients=False)
+            await cluster.stop("OR", cancel=True)
+            await trio.sleep(1.5 * WAIT_S)
+            took_clients.append(leaving.takes_clients)
+            cluster.launch("OR", join=True)
+            await leaving.wait(takes_clients=True)
+
+    leaving = cluster.replicas["IR"]._driver.membership
+    took_clients: list[bool] = []
+    join(cluster, "OR")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(restart_learner)
+        await cluster.replicas["CA"].replace_member("IR", "OR")
+        nursery.cancel_scope.cancel()
+    assert took_clients == [True, False]
 
 
 async def test_a_dry_run_gives_the_answer_and_changes_nothing(autojump_clock: MockClock, cluster: Cluster) -> None:
