@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from epaxos.machines.in_force import RELEASES_SINCE
 from epaxos.machines.interface import DescribedMachine
 from epaxos.machines.release import Release, differences
 from epaxos.node.driver import Driver
@@ -167,7 +168,7 @@ def lacks_holders(driver: Driver) -> bool:
     Say that of five voters one is dead, two only vote, and a fourth restarts with their release. The fifth voter's
     snapshot and one copy are no majority, so no voter could fetch it. So no call may follow the fourth's last snapshot.
     """
-    if not is_mixed(driver):
+    if driver.cluster_version < RELEASES_SINCE or not is_mixed(driver):
         return False
     roster = driver.membership.roster
     others = roster.others()
