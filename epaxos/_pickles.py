@@ -7,11 +7,13 @@ from typing import Final
 from epaxos.runtime.imports import on_first_use
 
 MOVED: Final = (
-    ("config.cluster", "node.config.cluster", "Address Config LeaderConfig ObserveConfig ReplicaConfig"),
+    ("config", "node.config.cluster", "Address Config ObserveConfig RaftConfig ReplicaConfig"),
+    ("config.cluster", "node.config.cluster", "Address Config LeaderConfig ObserveConfig RaftConfig ReplicaConfig"),
     ("config.limits", "node.config.limits", "LimitsConfig"),
     ("config.security", "node.config.security", "LoginConfig Secret TlsConfig UserConfig"),
     ("embedding.changes", "objects.changes", "Call"),
     ("embedding.ready_made", "objects.ready_made", "ReplicatedCounter ReplicatedDict ReplicatedLock ReplicatedQueue"),
+    ("limits", "node.config.limits", "LimitsConfig"),
     ("sessions.stamps", "engine.sessions.stamps", "Applied"),
     ("shell.consumer", "node.consumer", "Snapshot"),
     ("testing.history", "testing.client_history", "History Load"),
@@ -25,5 +27,5 @@ def register() -> None:
     for package in _FORMER_PACKAGES:
         sys.modules.setdefault(f"epaxos.{package}", ModuleType(f"epaxos.{package}")).__path__ = []
     for former, home, classes in MOVED:
-        module = sys.modules[f"epaxos.{former}"] = ModuleType(f"epaxos.{former}")
+        module = sys.modules.setdefault(f"epaxos.{former}", ModuleType(f"epaxos.{former}"))
         vars(module)["__getattr__"] = on_first_use(module.__name__, dict.fromkeys(classes.split(), f"epaxos.{home}"))

@@ -10,7 +10,7 @@ import hashlib
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from epaxos.errors import ConfigError
 from epaxos.ids import ReplicaId
 from epaxos.net.address import Address
 from epaxos.node.config.limits import BadValue, LimitsConfig, dotted
+from epaxos.node.config.older import pickled_by_name
 from epaxos.node.config.security import (
     DEFAULT_USER,
     PREFIX_BYTES_MAX,
@@ -45,6 +46,7 @@ _HARMLESS: Final = re.compile(
 LOG_LEVELS: Final = ("info", "warning", "error")
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig:
     """One member of the cluster."""
@@ -85,6 +87,7 @@ class ReplicaConfig:
         return ", ".join(f"{kind} {at}" + (f" through {listen}" if listen else "") for kind, at, listen in ways)
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObserveConfig:
     """The settings for the event log, and for the measurements that a replica reports beyond totals."""
@@ -103,14 +106,11 @@ class LeaderConfig:
     """The name of the replica that should lead. None means any."""
 
 
-_OLDER_FIELDS: Final = (
-    *("cluster", "replicas", "protocol", "secret", "password", "password_source", "next_password", "peer_key"),
-    *("trusted_network", "users", "login", "tls", "limits", "observe", "leader", "cluster_id", "sentinel"),
-    *("is_pinned", "is_of_endpoints"),
-)
-"""The fields of a `Config` that 0.13.0 has pickled, in their order."""
+RaftConfig: Final = LeaderConfig
+"""Older pickles have this name."""
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     """The validated configuration of a cluster. In a running cluster, the stored members and protocol override it."""
@@ -180,18 +180,6 @@ class Config:
             object.__setattr__(self, "secret", derive_secret(self.cluster))
         if len(self.secret) != SECRET_BYTES:
             raise ConfigError(f"the secret has {len(self.secret)} bytes, not {SECRET_BYTES}")
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Pickle the fields by name, so that a later release may add one."""
-        return {each.name: getattr(self, each.name) for each in fields(self)}
-
-    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        if isinstance(state, list):
-            if len(state) != len(_OLDER_FIELDS):
-                raise ConfigError("this Config was pickled before 0.13.0, with other fields: load its cluster.toml")
-            state = dict(zip(_OLDER_FIELDS, state, strict=True), next_peer_key=None)
-        for name, value in state.items():
-            object.__setattr__(self, name, value)
 
     @classmethod
     def load(cls, path: str | Path, overrides: Iterable[str] = ()) -> Config:

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from epaxos.engine.submission import EVERYTHING, UNSET, Limits
 from epaxos.errors import ConfigError
+from epaxos.node.config.older import pickled_by_name
 from epaxos.node.config.toml_lines import KeyPath
 
 FRAME_BYTES_MAX: Final = 64 << 20
@@ -97,6 +98,7 @@ def _limit(
     return field(default=default, metadata={**about, "advanced": advanced})
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
     """Every limit of a replica. The metadata of each field has its unit, range, default and effects."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from epaxos.errors import ConfigError
 from epaxos.node.config.limits import BadValue
+from epaxos.node.config.older import pickled_by_name
 
 ROLES: Final = ("read", "write", "admin")
 DEFAULT_USER: Final = "default"
@@ -62,6 +63,7 @@ def read_peer_key(setting: str, key: Secret) -> bytes:
     return key.value
 
 
+@pickled_by_name
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserConfig:
     """A user of the client port."""
