@@ -4,14 +4,16 @@ import pickle
 import re
 import subprocess
 import sys
-from inspect import signature
+from inspect import getmembers, isfunction, signature
 from pathlib import Path
 from pkgutil import resolve_name
+from types import ModuleType
 
 import pytest
 
 import epaxos
 from epaxos import testing
+from epaxos.protocols import kit
 
 NAMES = [
     "Applied",
@@ -112,6 +114,15 @@ def test_a_replica_has_the_same_methods_under_trio_asyncio_and_threads() -> None
     for name, method in elsewhere.items():
         if callable(method):
             assert signature(method).parameters == signature(under_trio[name]).parameters, name
+
+
+@pytest.mark.parametrize("package", [epaxos, testing, kit], ids=lambda each: each.__name__)
+def test_every_public_function_and_method_has_a_signature(package: ModuleType) -> None:
+    """`signature` evaluates annotations, so it raises for a name that only type checkers import."""
+    for value in (getattr(package, name) for name in package.__all__):
+        for _, function in getmembers(value, isfunction) if isinstance(value, type) else [("", value)]:
+            if isfunction(function):
+                signature(function)
 
 
 def test_no_other_name_is_found() -> None:
