@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos.node.node import SAVE_MAX_S
-from epaxos.testing.virtual.cluster import VirtualCluster
+from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.cluster import History, Outcomes, caught_up, come_near, linked, quiet, tasks
 from tests.support.members import start_early
@@ -103,6 +103,30 @@ async def test_a_replica_whose_disk_is_stuck_can_be_stopped(
     outcomes.check(cluster)
     await quiet(cluster)
     assert tasks() == before
+
+
+@pytest.mark.parametrize("survivors", [("VA", "IR"), ("CA", "VA"), ("CA", "IR")])
+async def test_a_reply_during_the_stop_of_a_stuck_disk_survives_a_power_cut_at_that_moment(
+    autojump_clock: MockClock, cluster: Cluster, survivors: tuple[str, str]
+) -> None:
+    """The peers recover the command for the checkpoint that the stop asks for, so it needs no sync at its proposer."""
+
+    async def stick_and_stop() -> None:
+        await trio.sleep(0.030)
+        cluster.disks["CA"].stick()
+        cluster.ask_to_stop("CA")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stick_and_stop)
+        assert await cluster.replicas["CA"].propose(b"answered", writes=[b"k"]) == b"1"
+        assert cluster.disks["CA"].stuck
+        images = {name: cluster.disks[name].image() for name in survivors}
+    await cluster.stop(cancel=True)
+    async with open_cluster(cluster.config, History) as restarted:
+        restarted.disks.update(images)
+        await restarted.start(*survivors)
+        await restarted.replicas[survivors[0]].propose(b"later", writes=[b"k"], retry_s=60)
+        assert restarted.machines[survivors[0]].commands == [b"answered", b"later"]
 
 
 async def test_a_replica_that_no_peer_has_met_can_join_with_a_new_disk(
