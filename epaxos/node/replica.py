@@ -139,8 +139,8 @@ class Replica[Machine = Any]:
         outcome of a cancelled call is unknown.
 
         With `retry_s` the call waits for its peers and retries for that many seconds, and the command takes effect at
-        most once. Rejected then means that no attempt took effect. A result above 64 KiB is not kept, so the call
-        raises Applied if a retry needs that result.
+        most once. Rejected then means that no attempt took effect. Peers keep no result above 64 KiB, so the call
+        raises Applied if its replica has fetched a snapshot in place of the command.
         """
         entries = opaque_command(command, reads=reads, writes=writes)
         if retry_s is None:

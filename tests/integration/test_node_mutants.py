@@ -33,8 +33,20 @@ MUTANTS = {
     "shared-calls-share-the-room-of-one-result": (
         "objects/shared_calls reply_is_lost",
         "engine.sessions.session_table",
-        "stamp.session.is_wide and",
-        "False and",
+        "if not stamp.session.is_wide:",
+        "if True:",
+    ),
+    "a-long-result-fails-the-calls-beside-it": (
+        "objects/shared_calls only_its_own_call",
+        "engine.sessions.session_table",
+        "without_long_outcomes(result, RESULT_BYTES)",
+        "result",
+    ),
+    "a-result-is-dropped-between-two-attempts": (
+        "objects/shared_calls attempt_has_timed_out",
+        "engine.sessions.session_table",
+        "session.unclaimed[stamp.number] = result",
+        "pass",
     ),
     "shared-calls-outlive-their-callers": (
         "objects/shared_calls callers_have_left",

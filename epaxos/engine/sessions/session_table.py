@@ -19,6 +19,7 @@ import cbor2
 
 from epaxos.engine.sessions.stamps import NOT_KEPT, RESULT_BYTES, WIDE_CALLS, Applied, Ended, Opening, SessionId, Stamp
 from epaxos.errors import Rejected, Unknown
+from epaxos.machines.object_commands import without_long_outcomes
 from epaxos.runtime import cbor
 from epaxos.storage.damage import newer
 
@@ -92,6 +93,13 @@ class Session:
     """The numbers of `Sessions.pin`, as an ordered set. Only this replica has them, and it does not save them."""
     submitted: int = 0
     """The highest number that was submitted at this replica, for `Sessions.repeated`. It is not saved either."""
+    unclaimed: dict[int, bytes] = field(default_factory=dict)
+    """The results of `Sessions.keep_unclaimed`. Nor are these."""
+
+    def result(self, number: int) -> bytes | Applied:
+        """Return the outcome of a copy of an executed number."""
+        result = self.results.get(number, self.unclaimed.get(number))
+        return Applied(NOT_KEPT) if result is None else result
 
     def keeps(self, number: int) -> bool:
         """True if a copy of this number may need its result and its fingerprint."""
@@ -110,6 +118,8 @@ class Session:
         self.low_watermark = low_watermark
         is_short = low_watermark - before <= len(self.results)
         self.drop(range(before + 1, low_watermark + 1) if is_short else [*self.results, *self.fingerprints])
+        if self.unclaimed:
+            self.unclaimed = dict(_above(low_watermark, self.unclaimed))
 
 
 def _above(low_watermark: int, kept: dict[int, bytes]) -> list[tuple[int, bytes]]:
@@ -168,7 +178,7 @@ class Sessions:
         session = self._sessions[stamp.session]
         if stamp.fifo != session.fifo or stamp.mismatch(session.fingerprints.get(stamp.number, b"")):
             return None
-        return session.results.get(stamp.number, Applied(NOT_KEPT))
+        return session.result(stamp.number)
 
     def pin(self, id_: SessionId, number: int) -> None:
         """Keep the result of a number at this replica, even once the low watermark has passed it.
@@ -208,8 +218,7 @@ class Sessions:
         if number <= executed.last and number in executed:
             if used := stamp.mismatch(session.fingerprints.get(number, b"")):
                 return used
-            result = session.results.get(number)
-            return result if result is not None else Applied(NOT_KEPT)
+            return session.result(number)
         if fifo and number != executed.last + 1:
             return Rejected("out_of_order", f"number {number} follows {executed.last}: resubmit in order")
         executed.add(number)
@@ -231,14 +240,30 @@ class Sessions:
         """Keep the result of a command that took effect. Return False if the result is not kept.
 
         A result is not kept if no retry can need it, or if it exceeds `RESULT_BYTES` for each call that it may have.
+        Calls that share a command lose only the outcomes that they would lose alone.
         """
-        if len(result) > RESULT_BYTES and not (stamp.session.is_wide and len(result) <= WIDE_CALLS * RESULT_BYTES):
-            return False
+        if len(result) > RESULT_BYTES:
+            if not stamp.session.is_wide:
+                return False
+            wide_bytes = WIDE_CALLS * RESULT_BYTES
+            if len(result) > wide_bytes and len(result := without_long_outcomes(result, RESULT_BYTES)) > wide_bytes:
+                return False
         session = self._sessions[stamp.session]
         if (number := stamp.number) > session.low_watermark or number in session.pinned:  # `keeps`, without its call
             session.results[number] = result
             return True
         return False
+
+    def keep_unclaimed(self, stamp: Stamp | Opening | None, result: bytes) -> None:
+        """Keep a result of any length at this replica, whose attempt has ended before the command executed.
+
+        Up to 256 calls of an object share a command in a private session. If an outage outlasts an attempt, all of them
+        would lack their short results. Like a pin, this changes only the reply to a copy.
+        """
+        if type(stamp) is Stamp and stamp.session.is_private:
+            session = self._sessions.get(stamp.session)
+            if session is not None and stamp.number > session.low_watermark:
+                session.unclaimed[stamp.number] = result
 
     def end(self, ended: Iterable[Ended]) -> None:
         """End the sessions that a Barrier names, unless they were active in the meantime."""

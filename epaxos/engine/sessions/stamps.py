@@ -40,7 +40,7 @@ RESULT_BYTES: Final = 64 * 1024
 """The longest result that is kept for a retry. It is not a setting, since all replicas must keep the same results."""
 WIDE_CALLS: Final = 32
 """The most calls of a worker that share a command. That command belongs to a *wide* session, which keeps a result of
-`RESULT_BYTES` for each call. So a lost reply is found again, unless one of its results exceeds that size."""
+`RESULT_BYTES` for each call. So after a lost reply, only a call whose own result is longer may lack it."""
 WIDE_WINDOW: Final = WINDOW // WIDE_CALLS
 """The `WINDOW` of a wide session. All its results together have the same bound as those of any other session."""
 WIDE_SINCE: Final = 13

@@ -17,7 +17,7 @@ from epaxos.objects.schema import schema_of
 from epaxos.runtime import cbor
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.client_ports import Ports
-from tests.support.cluster import History, place, set_world, until
+from tests.support.cluster import DELAY_US, History, cut_off, place, set_world, until
 from tests.support.deploys import DearShop, Shop, open_shop
 
 pytestmark = pytest.mark.trio
@@ -134,7 +134,7 @@ async def test_concurrent_calls_share_requests_and_each_gets_its_own_outcome(aut
         assert office.sessions() == 0
 
 
-async def test_shared_calls_keep_their_largest_results_when_the_reply_is_lost(autojump_clock, opened, monkeypatch):
+def lose_first_replies(monkeypatch):
     async def losing(link, data, **options):
         reply, words = await ask(link, data, **options), data.split(b"\r\n")
         if b"CALL" not in words or (call := (words[6], words[8])) in seen:
@@ -142,12 +142,48 @@ async def test_shared_calls_keep_their_largest_results_when_the_reply_is_lost(au
         seen.add(call)
         return epaxos.Unknown("the reply was lost")
 
-    ask, seen, size_bytes = Link.ask, set(), RESULT_BYTES - 10
+    ask, seen = Link.ask, set()
+    monkeypatch.setattr(Link, "ask", losing)
+
+
+async def test_shared_calls_keep_their_largest_results_when_the_reply_is_lost(autojump_clock, opened, monkeypatch):
+    size_bytes = RESULT_BYTES - 10
     async with opened() as office, office.worker() as desk:
-        monkeypatch.setattr(Link, "ask", losing)
+        lose_first_replies(monkeypatch)
         found = await together(partial(desk.draw, size_bytes=size_bytes), range(40))
         assert found == [(b"%d" % each).ljust(size_bytes) for each in range(40)]
         assert max(await office.commands()) == WIDE_CALLS and await office.counted_once(40)
+
+
+async def test_long_result_in_a_lost_reply_fails_only_its_own_call(autojump_clock, opened, monkeypatch):
+    def draw(number):
+        return desk.draw(number, size_bytes=WIDE_CALLS * RESULT_BYTES if number % 10 == 5 else 0)
+
+    async with opened() as office, office.worker() as desk:
+        lose_first_replies(monkeypatch)
+        found = await together(draw, range(40))
+        assert all(isinstance(each, epaxos.Applied) for each in found[5::10])
+        del found[5::10]
+        assert found == [b"%d" % each for each in range(40) if each % 10 != 5]
+        assert max(await office.commands()) == WIDE_CALLS and await office.counted_once(40)
+
+
+async def test_calls_at_a_replica_get_their_short_results_after_an_attempt_has_timed_out(autojump_clock, opened):
+    async def interrupt():
+        await trio.sleep(1.5 * DELAY_US / 1e6)  # the command has reached the peers
+        cut_off(office.cluster, "CA")
+        await trio.sleep(office.cluster.config.limits.request_timeout_ms / 1e3 + 2)
+        await epaxos.replica_of(office.desks["VA"]).barrier()
+        office.cluster.network.heal()
+
+    async with opened() as office, trio.open_nursery() as nursery:
+        desk = office.desks["CA"]
+        await desk.draw(100)
+        await trio.sleep(1)
+        nursery.start_soon(interrupt)
+        found = await together(partial(desk.draw, size_bytes=1_000), range(100))
+        assert found == [(b"%d" % each).ljust(1_000) for each in range(100)]
+        assert max(await office.commands()) * 1_000 > RESULT_BYTES and await office.counted_once(100)
 
 
 async def test_call_that_the_replica_refuses_fails_alone(autojump_clock, opened):

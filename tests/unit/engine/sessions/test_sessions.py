@@ -2,6 +2,7 @@
 
 import itertools
 
+import cbor2
 import pytest
 from hypothesis import given, strategies as st
 
@@ -105,6 +106,21 @@ def test_a_long_result_is_not_kept_and_its_command_takes_effect_once_all_the_sam
         assert len(sessions.save()) <= RESULT_BYTES + 100
 
 
+@pytest.mark.parametrize("session", [S, S.as_private()])
+def test_an_unclaimed_result_of_a_private_session_stays_in_memory_until_the_floor_passes_it(session) -> None:
+    result = bytes(RESULT_BYTES + 1)
+    stamp = Stamp(session, 1, 0)
+    sessions = Sessions()
+    sessions.open(Opening(session, fifo=False))
+    assert sessions.judge(stamp) is None and not sessions.keep(stamp, result)
+    saved = sessions.save()
+    sessions.keep_unclaimed(stamp, result)
+    assert (sessions.outcome(stamp) == result) == (sessions.judge(stamp) == result) == session.is_private
+    assert sessions.save() == saved
+    assert sessions.judge(Stamp(session, 2, 1)) is None
+    assert isinstance(sessions.judge(stamp), Unknown)
+
+
 def test_a_wide_session_keeps_a_long_result_for_each_of_its_calls() -> None:
     stamp = Stamp(S.as_wide(), 1, 0)
     for size, kept in ((WIDE_CALLS * RESULT_BYTES, True), (WIDE_CALLS * RESULT_BYTES + 1, False)):
@@ -113,6 +129,17 @@ def test_a_wide_session_keeps_a_long_result_for_each_of_its_calls() -> None:
         sessions.load(sessions.save())
         assert sessions.judge(stamp) is None and sessions.keep(stamp, bytes(size)) == kept
         assert isinstance(sessions.judge(stamp), bytes if kept else Unknown)
+
+
+def test_a_wide_session_keeps_each_outcome_that_it_would_keep_of_a_lone_call() -> None:
+    longest = bytes(RESULT_BYTES - 4)
+    assert len(cbor2.dumps([longest])) == RESULT_BYTES
+    stamp = Stamp(S.as_wide(), 1, 0)
+    sessions = Sessions()
+    sessions.open(Opening(stamp.session, fifo=False))
+    assert sessions.judge(stamp) is None
+    assert sessions.keep(stamp, cbor2.dumps([[longest] * 3, longest + b"x", *[longest] * (WIDE_CALLS - 2)]))
+    assert cbor2.loads(sessions.judge(stamp)) == [cbor2.undefined] * 2 + [longest] * (WIDE_CALLS - 2)
 
 
 @given(st.permutations([(1, 0), (2, 0), (3, 1), (4, 0), (5, 3), (6, 2)]))
