@@ -36,6 +36,9 @@ RECORD_BYTES: Final = 384
 _MEMBER_BYTES: Final = 128
 """The same for a member that a command names."""
 
+_FOLLOWED_BYTES: Final = 512
+"""A shorter string needs no `_Followed`: it is hardly larger than its record."""
+
 _IN_PLACE: Final = frozenset((append.code, setbit.code, setrange.code))
 _WITH_MEMBERS: Final = (Hash, Set, SortedSet)
 _COPIED: Final = (List, Stream)
@@ -49,17 +52,44 @@ def size_of(value: Container) -> int:
     return len(value.entries) if isinstance(value, Stream) else len(value)
 
 
+class _Followed:
+    """An immutable string, kept as the string that edits have made of it and the parts that they have overwritten.
+
+    An edit replaces such a string by a copy. If a transaction kept the original, a `SETBIT` on each key would double
+    the state. Replicas differ in which strings are immutable, so no count may depend on this class.
+    """
+
+    __slots__ = ("parts", "value")
+
+    def __init__(self, value: bytes) -> None:
+        self.value: String = value
+        self.parts: list[tuple[int, int, bytes]] = []
+        """The other fields of an `Edit`, for each edit that has replaced `value`."""
+
+
+def _original(kept: Value | _Followed) -> Value:
+    """Return the value that a step has kept. The edits in place have been taken back already."""
+    if not isinstance(kept, _Followed):
+        return kept
+    if kept.parts:
+        edited = bytearray(kept.value) if isinstance(kept.value, bytes) else kept.value
+        while kept.parts:
+            Edit(edited, *kept.parts.pop()).undo()
+        kept.value = bytes(edited)  # several keys may have had it, so it must be immutable again
+    return kept.value
+
+
 class _Whole(NamedTuple):
     """A value before a command that may change anything."""
 
     key: bytes
-    value: Value | None
+    value: Value | _Followed | None
 
     def undo(self, store: Store) -> None:
         if self.value is None:
             store.drop(self.key)
         else:
-            store.values[self.key] = self.value
+            store.values[self.key] = _original(self.value)
 
 
 class _Fields(NamedTuple):
@@ -138,12 +168,13 @@ class _Renamed(NamedTuple):
     """A value that has moved from `key` to `target`, and the value that it has replaced there."""
 
     key: bytes
-    value: Value
+    value: Value | _Followed
     target: _Whole
 
     def undo(self, store: Store) -> None:
         # After later commands and their undoing, the target may have the same content in another object.
-        store.values[self.key] = store.values.get(self.target.key, self.value)
+        moved = store.values.get(self.target.key)
+        store.values[self.key] = _original(self.value) if moved is None else moved
         self.target.undo(store)
 
 
@@ -165,16 +196,19 @@ class Journal:
         self._extras: dict[bytes, Extras] = {}
         """What each key had besides its value, before its first change."""
         self._edits: list[Edit] = []
+        self._followed: dict[int, _Followed] = {}
+        """By the id of the string that each has now."""
         self._scripts: dict[bytes, Script] | None = None
         self.held_bytes = 0
         """The memory of the journal, which each script of a transaction finds in use."""
         store.edits = self._edits
         store.on_taken = self._keep_taken
+        store.on_rewritten = self._keep_rewritten
         store.channels.held = []
 
     def close(self) -> None:
         """Stop recording, and hand out the messages that `undo` has not dropped."""
-        self._store.edits = self._store.on_taken = None
+        self._store.edits = self._store.on_taken = self._store.on_rewritten = None
         self._store.channels.release()
 
     def hold(self, run: Run, size_bytes: int) -> None:
@@ -252,10 +286,11 @@ class Journal:
         for step in self._unsettled:
             if self._store.values.get(step.key) is step.value:
                 continue
-            self._steps.append(step)
             if isinstance(step, _Whole):
+                self._steps.append(step)
                 self._whole.add(step.key)
             else:  # the target now has a value that was not copied
+                self._steps.append(step._replace(value=self._follow(step.value)))
                 self._whole.discard(step.target.key)
         self._unsettled.clear()
 
@@ -327,15 +362,28 @@ class Journal:
 
     def _keep_whole(self, key: bytes, value: Value | None) -> None:
         self._whole.add(key)
-        self._steps.append(_Whole(key, value))
+        self._steps.append(_Whole(key, self._follow(value)))
+
+    def _follow[V](self, value: V) -> V | _Followed:
+        """Return what a step keeps of a value that stays in the store. A lone script is charged for its copies."""
+        if type(value) is not bytes or len(value) < _FOLLOWED_BYTES or self._store.journal is not self:
+            return value
+        return self._followed.setdefault(id(value), _Followed(value))
+
+    def _keep_rewritten(self, old: bytes, new: String, offset: int, end: int) -> None:
+        if (followed := self._followed.pop(id(old), None)) is not None:
+            followed.value = new
+            followed.parts.append((len(old), offset, old[offset:end]))
+            self._followed[id(new)] = followed
 
     def undo(self) -> None:
         """Give all keys back what they had, and drop the messages."""
         self.settle()
-        for edit in reversed(self._edits):
-            edit.undo()
-        for step in reversed(self._steps):
-            step.undo(self._store)
+        self._followed.clear()  # each edited string must go as its original comes back
+        while self._edits:
+            self._edits.pop().undo()
+        while self._steps:
+            self._steps.pop().undo(self._store)
         for key, extras in self._extras.items():
             self._store.restore(key, self._store.values.get(key), extras)
         if self._scripts is not None:

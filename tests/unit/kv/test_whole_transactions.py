@@ -213,6 +213,51 @@ def test_a_transaction_copies_no_set(line):
 
 
 @both
+@pytest.mark.parametrize("size_bytes", [4_000, 50_000])
+@pytest.mark.parametrize("lines", ["setbit # 0 1", "append # x;setrange # 9 y", "expire # 9;rename # #2;append #2 x"])
+@pytest.mark.parametrize("last", ["get k", OVER_BUDGET], ids=["applied", "undone"])
+def test_a_transaction_keeps_no_second_copy_of_the_strings_that_it_edits(machine, size_bytes, lines, last):
+    """Admission reserves nothing for such copies, so they could double the state at every replica."""
+    keys = [f"k{at}" for at in range(100)]
+    edits = batch(transaction(*(line.replace("#", key) for key in keys for line in lines.split(";")), last))
+    peaks = []
+    for length in 1, size_bytes:
+        tracemalloc.start()
+        try:
+            run(kv := machine(), "sadd some 1", *(f"set {key} {'v' * length}" for key in keys))
+            before_bytes = tracemalloc.get_traced_memory()[0]
+            tracemalloc.reset_peak()
+            kv.apply_batch(edits, [1])
+            peaks.append(tracemalloc.get_traced_memory()[1] - before_bytes)
+        finally:
+            tracemalloc.stop()
+    assert peaks[1] - peaks[0] < len(keys) * size_bytes / 3
+
+
+EDITS = (
+    *("append a x", "append b " + "y" * 600, "setrange a 700 zz", "setrange b 4090 far", "setrange a 5000 far"),
+    *("setbit a 0 1", "setbit b 8000 1", "setbit a x 1", "rename a b", "rename b a", "copy a b replace", "del a"),
+    *("expire a 100", "set a " + "w" * 600, "getset b short", "flushall"),
+)
+
+
+@both
+@pytest.mark.parametrize("size_bytes", [600, 4_090, 5_000])
+def test_edits_of_strings_are_undone(machine, size_bytes):
+    rng = Random(3)
+    for _ in range(150):
+        run(kv := machine(), f"mset a {rng.randbytes(size_bytes // 2).hex()} b {'b' * size_bytes}", rng.choice(EDITS))
+        before = kv.digest()
+        frozen = kv.freeze() if rng.random() < 0.5 else None
+        queued = rng.choices(EDITS, k=6)
+        run(kv, transaction(*queued, "sadd some 1", OVER_BUDGET))
+        if frozen is not None:
+            (copy := PyKv()).load(frozen)
+            assert copy.digest() == before, queued
+        assert kv.digest() == before, queued
+
+
+@both
 def test_admission_counts_the_journal_of_a_flush(machine):
     run(kv := machine(), "mset " + " ".join(map(str, range(20_000))))
     assert kv.growth(packed(transaction("flushall", "set k 1"))) < 1_000
