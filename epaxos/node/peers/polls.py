@@ -1,8 +1,8 @@
 """Asks all linked peers for facts that are not replicated, such as the subscribers that each has for a channel.
 
-A *poll* sends one question to each peer, and gathers their answers. Nothing is stored, and nothing is sent again. A
-poll with a missing answer fails, since its result would be silently incomplete. A frame is the CBOR array `[number,
-kind, body]`.
+A *poll* sends one question to each peer, and gathers their answers. It ends once this replica reaches a quorum and
+every linked peer has answered. A question or an answer may be lost with its link, or find no room there, so the
+question is repeated. At its deadline the poll fails. A frame is the CBOR array `[number, kind, body]`.
 """
 
 import enum
@@ -25,7 +25,8 @@ SINCE: Final = 13
 POLLS_MAX: Final = 10_000
 """The most polls of one replica that are under way."""
 QUEUE_BYTES: Final = 4 << 20
-"""No question or answer is sent if the link's queue would exceed this size, so that polls cannot crowd out batches."""
+"""No question or answer is sent if the link's queue would exceed this size, so that polls cannot crowd out batches.
+It also bounds the questions of all polls under way."""
 
 
 class _Kind(enum.IntEnum):
@@ -55,10 +56,10 @@ class PollFrame(NamedTuple):
 
 @dataclass(slots=True)
 class _Poll:
-    awaited: set[Peer]
+    question: bytes
     deadline_us: int
     on_end: Callable[[list[bytes] | Rejected], None]
-    answers: list[bytes] = field(default_factory=list)
+    answers: dict[Peer, bytes] = field(default_factory=dict)
 
 
 class Polls:
@@ -67,52 +68,70 @@ class Polls:
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._polls: dict[int, _Poll] = {}
+        self._question_bytes = 0
         self._numbers = count(secrets.randbits(62))
         """Numbers the polls. The start is random, so that an answer to an earlier incarnation matches no poll."""
         self.answer: Callable[[bytes], bytes | None] = lambda question: b""
         """Returns this replica's answer, or None if the question asks for too much."""
+        self.is_cut_off: Callable[[], bool] = bool
+        """Returns True while this replica cannot reach a quorum."""
 
     def ask(self, question: bytes, deadline_us: int, on_end: Callable[[list[bytes] | Rejected], None]) -> None:
-        """Begin a poll. `on_end` gets all answers or an error, possibly at once. Call `expire` regularly."""
-        peers = {peer for peer in self._roster.peers.values() if peer.is_linked and peer.newest >= SINCE}
+        """Begin a poll. `on_end` gets all answers or an error, possibly at once. Call `repeat` regularly."""
+        if len(self._polls) >= POLLS_MAX or self._question_bytes + len(question) > QUEUE_BYTES:
+            on_end(Rejected("busy", "too many questions wait for the other replicas"))
+            return
         number = next(self._numbers)
-        if not peers:
-            on_end([])
-        elif len(self._polls) >= POLLS_MAX or not all(_send(peer, number, _Kind.QUESTION, question) for peer in peers):
-            on_end(Rejected("busy", "the links to the other replicas have no room for the question"))
-        else:
-            self._polls[number] = _Poll(peers, deadline_us, on_end)
+        self._polls[number] = _Poll(question, deadline_us, on_end)
+        self._question_bytes += len(question)
+        self._pursue(number)
 
     def on_frame(self, peer: Peer, frame: PollFrame) -> None:
         """Answer a peer's question, or take its answer."""
         if frame.kind == _Kind.QUESTION:
             answer = self.answer(frame.body)
-            if answer is None or not _send(peer, frame.number, _Kind.ANSWER, answer):
-                peer.outbox.put(now_us(), _encode(frame.number, _Kind.REFUSAL, b""))
-        elif (poll := self._polls.get(frame.number)) is not None and peer in poll.awaited:
-            poll.awaited.remove(peer)
-            poll.answers.append(frame.body)
+            if answer is None or len(answer) > QUEUE_BYTES:
+                _send(peer, frame.number, _Kind.REFUSAL, b"")
+            else:
+                _send(peer, frame.number, _Kind.ANSWER, answer)
+        elif (poll := self._polls.get(frame.number)) is not None:
+            poll.answers[peer] = frame.body
             if frame.kind != _Kind.ANSWER:
                 refusal = Rejected("too_large", f"the link of {peer.name} has no room for its answer: ask for less")
-                self._polls.pop(frame.number).on_end(refusal)
-            elif not poll.awaited:
-                self._polls.pop(frame.number).on_end(poll.answers)
+                self._end(frame.number, refusal)
+            elif not (self._awaited(poll) or self.is_cut_off()):
+                self._end(frame.number, list(poll.answers.values()))
 
-    def expire(self) -> None:
-        """Fail the polls that are past their deadline, or that await a peer whose link has ended."""
-        for number, poll in list(self._polls.items()):
-            if poll.deadline_us <= now_us() or not all(peer.is_linked for peer in poll.awaited):
-                names = ", ".join(sorted(peer.name for peer in poll.awaited))
-                self._polls.pop(number).on_end(Rejected("deadline", f"no answer from {names}: try again"))
+    def repeat(self) -> None:
+        """Ask again where an answer is missing, and end the polls that have no more peer or time to wait for."""
+        for number in list(self._polls):
+            self._pursue(number)
+
+    def _pursue(self, number: int) -> None:
+        poll = self._polls[number]
+        awaited = self._awaited(poll)
+        if not (awaited or self.is_cut_off()):
+            self._end(number, list(poll.answers.values()))
+        elif now_us() < poll.deadline_us:
+            for peer in awaited:
+                _send(peer, number, _Kind.QUESTION, poll.question)
+        elif self.is_cut_off():
+            self._end(number, Rejected("no_quorum", "no majority of the replicas can be asked"))
+        else:
+            names = ", ".join(sorted(peer.name for peer in awaited))
+            self._end(number, Rejected("deadline", f"no answer from {names}: try again"))
+
+    def _awaited(self, poll: _Poll) -> list[Peer]:
+        peers = self._roster.peers.values()
+        return [peer for peer in peers if peer.is_linked and peer.newest >= SINCE and peer not in poll.answers]
+
+    def _end(self, number: int, outcome: list[bytes] | Rejected) -> None:
+        poll = self._polls.pop(number)
+        self._question_bytes -= len(poll.question)
+        poll.on_end(outcome)
 
 
-def _send(peer: Peer, number: int, kind: _Kind, body: bytes) -> bool:
-    """Queue a frame. Return False if the link has no room for it."""
-    has_room = peer.outbox.queue_bytes + len(body) <= QUEUE_BYTES
-    if has_room:
-        peer.outbox.put(now_us(), _encode(number, kind, body))
-    return has_room
-
-
-def _encode(number: int, kind: _Kind, body: bytes) -> bytes:
-    return with_checksum(encode_link_frame(POLL, cbor.dumps([number, int(kind), body])))
+def _send(peer: Peer, number: int, kind: _Kind, body: bytes) -> None:
+    """Queue a frame, unless the link has no room for it."""
+    if peer.outbox.queue_bytes + len(body) <= QUEUE_BYTES:
+        peer.outbox.put(now_us(), with_checksum(encode_link_frame(POLL, cbor.dumps([number, int(kind), body]))))

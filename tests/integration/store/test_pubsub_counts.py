@@ -1,5 +1,8 @@
-"""PUBSUB counts the subscribers of all sites, or fails."""
+"""PUBSUB counts the subscribers of all linked replicas, or fails."""
 
+from random import Random
+
+import hiredis
 import pytest
 import trio
 
@@ -45,20 +48,53 @@ async def test_pubsub_in_a_transaction_counts_all_replicas(autojump_clock):
         assert found == [[b"all", 3], 1, [b"VA", 1]]
 
 
-async def test_pubsub_fails_while_a_linked_peer_is_silent(autojump_clock):
+async def test_pubsub_goes_on_without_a_peer_whose_link_ends(autojump_clock):
     async with linked_store() as (cluster, link):
         await subscribe_everywhere(link)
         kv = await link("CA")
         leaving = await link("CA")
+        lost = await link("IR")
         for other in "CA", "VA":
             for wire in cluster.network.wires("IR", other):
                 wire.stall()
         await leaving.stream.send_all(b"PUBSUB NUMPAT\r\n")
         await leaving.stream.aclose()
-        assert "no answer from IR" in str(await kv("PUBSUB", "NUMSUB", "all"))
-        await trio.sleep(20)
+        await lost.stream.send_all(b"PUBSUB NUMSUB all\r\n")
         assert await kv("PUBSUB", "NUMSUB", "all") == [b"all", 2]
-        assert str(await (await link("IR"))("PUBSUB", "NUMSUB", "all")).startswith("NOQUORUM")
+        assert str(await lost.reply()).startswith("NOQUORUM")
+
+
+async def test_pubsub_outlasts_a_reset_of_its_links(autojump_clock):
+    async with linked_store() as (cluster, link):
+        await subscribe_everywhere(link)
+        before, after = await link("CA"), await link("CA")
+        await before.stream.send_all(b"PUBSUB NUMSUB all\r\n")
+        await trio.sleep(0.01)
+        cluster.network.reset()
+        await trio.sleep(0.01)
+        assert cluster.replicas["CA"].dispatcher.is_cut_off
+        assert await after("PUBSUB", "NUMSUB", "VA") == [b"VA", 1]
+        assert await before.reply() == [b"all", 3]
+
+
+@pytest.mark.parametrize("writer", ["CA", "VA"], ids=["the question", "the answer"])
+async def test_pubsub_waits_for_room_on_a_link(autojump_clock, monkeypatch, writer):
+    monkeypatch.setattr("epaxos.node.peers.polls.QUEUE_BYTES", 1_000)
+    async with linked_store() as (cluster, link):
+        await subscribe_everywhere(link)
+        for wire in cluster.network.wires():
+            wire.bytes_per_s, wire.window_bytes = 1_000_000, 10_000
+        for at in range(4):
+            await (await link(writer)).stream.send_all(hiredis.pack_command(("SET", at, Random(at).randbytes(400_000))))
+            await trio.sleep(0.02)
+        assert all(each["queue_bytes"] > 1_000 for each in cluster.replicas[writer].status()["peers"].values())
+        assert await (await link("CA"))("PUBSUB", "NUMSUB", "all") == [b"all", 3]
+
+
+async def test_pubsub_fails_if_a_peer_stays_linked_and_never_answers(autojump_clock, monkeypatch):
+    async with linked_store() as (cluster, link):
+        monkeypatch.setattr(cluster.replicas["IR"].dispatcher.driver.links.polls, "on_frame", lambda peer, frame: None)
+        assert "no answer from IR" in str(await (await link("CA"))("PUBSUB", "NUMSUB", "all"))
 
 
 @pytest.mark.parametrize(
