@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from epaxos.command import LAST_VERSION, Batch
+from epaxos.command import LAST_VERSION, TRIES_SINCE, Batch, whole
 from epaxos.ids import BatchNumber
 from epaxos.kv.commands.transactions import exec_command
 from epaxos.kv.keyspace.codes import Op
@@ -18,6 +18,7 @@ from epaxos.kv.scripting import scripts
 from epaxos.packing import pack_commands
 from tests.search.fuzz.lua import batch_of, check
 from tests.search.fuzz.lua_costs import HEAVY, LIGHT
+from tests.support.kv_allowed import AMPLE, run
 from tests.support.kv_scripts import evaluated
 
 UNDONE = b"-ERR the script was undone: "
@@ -80,6 +81,26 @@ def test_reference_cycles_of_a_script_are_freed() -> None:
     finally:
         tracemalloc.stop()
     assert gc.isenabled() == was_on
+
+
+@pytest.mark.parametrize(
+    ("fill", "words"),
+    [
+        ("zadd k" + " 0 m{}" * 1_600, "'zrange', 'k', 0, 0"),
+        ("rpush k" + " {}" * 1_600, "'lindex', 'k', -1"),
+        ("sadd k" + " {}" * 1_600, "'srandmember', 'k'"),
+        ("mset" + " k{} v" * 1_600, "'randomkey'"),
+    ],
+    ids=["zrange", "lindex", "srandmember", "randomkey"],
+)
+def test_a_short_command_on_a_large_value_takes_few_steps(fill: str, words: str) -> None:
+    """The limit has 170 steps for each call. An older batch must still count 100 more for the size, and fail."""
+    kv = PyKv()
+    run(kv, fill.format(*range(1_600)))
+    (entry,) = evaluated(f"for _ = 1, 10 do redis.call({words}) end return 1", b"k", args=(b"1700",))
+    script = whole((entry._replace(flags=entry.flags | scripts.WITH_LIMIT),))
+    assert run(kv, script, allowance=AMPLE) == [b":1\r\n"]
+    assert b"too many steps" in run(kv, script, allowance=AMPLE, version=TRIES_SINCE - 1)[0]
 
 
 def test_steps_do_not_depend_on_earlier_scripts() -> None:
