@@ -174,6 +174,11 @@ _ROWS: Final = {
         kv.test_a_script_fails_for_memory_only_with_a_whole_allowance_to_itself,
         PyKv,
     ),
+    "copies-after-a-script-are-free": (
+        ("kv.keyspace.budget", "sums.kept_bytes += size", "pass"),
+        kv.test_copies_after_a_script_share_its_allowance,
+        PyKv,
+    ),
     "unbounded-tables": (
         ("kv.lua.run", "self.memory -= ENTRY_BYTES * objects", "pass"),
         kv.test_all_memory_of_a_script_comes_from_one_account,
