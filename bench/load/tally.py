@@ -68,7 +68,7 @@ def quantile(ascending: Sequence[int], share: float) -> int | None:
 
 
 def percentile_interval(in_order: Sequence[int], share: float) -> tuple[int, int] | None:
-    """Return the 95 % confidence interval of a high quantile of samples in the order of time, or None with too few.
+    """Return the 95 % confidence interval of a quantile of samples in the order of time, or None with too few.
 
     Both ends are samples (Woodruff's method). Slow commands come in bursts, so the error of the quantile's rank is
     taken from blocks of consecutive samples. It is at least the error that independent samples have.

@@ -164,11 +164,24 @@ def busiest(cell: Result) -> tuple[str, str]:
     return count(share and 1e6 * share / cell["offered_per_s"]), count(cell.get("busiest_bytes_a_command"))
 
 
+def _is_loose(latency: dict[str, Any], name: str) -> bool:
+    """True for a median that a few other commands would move by more than a tie, as if it falls between two sites.
+
+    The seeds do not show that, since each gives a site the same share of the commands.
+    """
+    if name != "p50" or latency[name] is None or not (found := latency.get("p50_interval")):
+        return False
+    return bool(LOSS * found[0] < latency[name] or LOSS * latency[name] < found[1])
+
+
 def ends(latency: dict[str, Any], name: str) -> tuple[float, float] | None:
     """Return the ends of the confidence interval of `p50`, `p99` or `mean`, or None if it has none."""
     if name == "p99":
         return tuple(latency["p99_interval"]) if latency["p99_interval"] else None
     error = latency[f"{name}_error"]
+    if _is_loose(latency, name):
+        low, high = latency["p50_interval"]
+        return min(low, max(0, latency[name] - (error or 0))), max(high, latency[name] + (error or 0))
     return None if error is None else (max(0, latency[name] - error), latency[name] + error)
 
 
@@ -176,7 +189,8 @@ def with_interval(latency: dict[str, Any], name: str) -> str:
     """Return `p50`, `p99` or `mean` in milliseconds, with its confidence interval if it has one."""
     if (found := ends(latency, name)) is None:
         return ms(latency[name])
-    interval = f"({'–'.join(map(ms, found))})" if name == "p99" else f"± {ms(latency[f'{name}_error'])}"
+    is_range = name == "p99" or _is_loose(latency, name)
+    interval = f"({'–'.join(map(ms, found))})" if is_range else f"± {ms(latency[f'{name}_error'])}"
     return f"{ms(latency[name])} {interval}"
 
 
@@ -191,7 +205,9 @@ class Estimate(NamedTuple):
 def estimate(latency: dict[str, Any], name: str) -> Estimate:
     """Return `p50`, `p99` or `mean` with the ends of its interval, or with the noise that `older` has found."""
     noise_us = latency.get("noise") or 0
-    return Estimate(latency[name], *(ends(latency, name) or (latency[name] - noise_us, latency[name] + noise_us)))
+    low, high = ends(latency, name) or (latency[name] - noise_us, latency[name] + noise_us)
+    margin = LOSS if _is_loose(latency, name) else 1  # it may well lie at an end, so a tie with that end is no win
+    return Estimate(latency[name], low / margin, high * margin)
 
 
 def compare(ours: Estimate, theirs: Estimate) -> Verdict:
@@ -457,7 +473,8 @@ class Findings:
         # Four times the samples halve an interval. That of the median comes from the seeds.
         flag = "seconds" if name == "p99" else "seeds"
         longer = f"--{flag} {4 * self.result['load'].get(flag, 1):g}"
-        return f"{text} (a longer run narrows intervals that overlap: try {longer})"
+        unless = ", unless a median falls between two sites" * any(_is_loose(c["kinds"][kind], name) for c in having)
+        return f"{text} (a longer run narrows intervals that overlap{unless}: try {longer})"
 
     def _score(self) -> Iterator[str]:
         """Yield one sentence on how the protocols without a leader fare against Raft, if there are several loads."""

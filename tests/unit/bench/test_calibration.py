@@ -118,8 +118,9 @@ def test_the_headline_the_tables_and_the_bars_have_the_true_figures(run, monkeyp
         ours, raft = (figures(truths[name, kind]) for name in SYSTEMS)
         for shown, true in zip(row, (ours, raft), strict=True):
             cells = dict(zip(head, shown, strict=True))
-            assert (cells["p50"], cells["commands"]) == (f"{true['p50']:.1f}", f"{true['count']:,}")
-            assert cells["p99"].startswith(f"{true['p99']:.1f} (") and f"<td>{true['p50']:.1f}</td>" in text
+            p50 = cells["p50"].partition(" (")[0]  # with half of the commands at CA, it has a range
+            assert (p50, cells["commands"]) == (f"{true['p50']:.1f}", f"{true['count']:,}")
+            assert cells["p99"].startswith(f"{true['p99']:.1f} (") and f"<td>{cells['p50']}</td>" in text
             assert cells["mean"] == f"{true['mean']:.1f}"
         for name in ("p50", "p99"):
             factor = f"{raft[name] / ours[name]:.2f}"

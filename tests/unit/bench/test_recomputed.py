@@ -95,6 +95,9 @@ def test_the_figures_of_reads_and_writes_are_those_of_the_samples(run):
             assert found["seeds"]["p99"] == [nth(each, 0.99) for each in by_seed]
             medians = {site: claimed(columns["us"][answered(columns, kind, site)], 0.5) for site in cell["sites"]}
             assert found["sites"] == medians
+            if found["p50"] is not None:
+                (low, high), error = found["p50_interval"], 1 / np.sqrt(len(us))  # twice that of a share of one half
+                assert low in us and high in us and low <= nth(us, 0.5 - error) and nth(us, 0.5 + error) <= high
             if found["p99"] is not None:
                 low, high = found["p99_interval"]
                 assert low in us and high in us and low < found["p99"] < high
@@ -129,7 +132,8 @@ def test_line_1_the_tables_and_the_bars_show_the_figures_of_the_samples(run, mon
         for kind in cell["kinds"]:
             us = columns["us"][answered(columns, kind)]
             mean, p50, p99 = shown(us.mean()), shown(claimed(us, 0.5)), shown(claimed(us, 0.99))
-            row = rf"{kind} +{cell['protocol']}.* {len(us):,} +\S+ +{mean}( ± \S+)? +{p50}( ± \S+)? +{p99} "
+            with_interval = p50 + r"( ± \S+| \(\S+–\S+\))?"
+            row = rf"{kind} +{cell['protocol']}.* {len(us):,} +\S+ +{mean}( ± \S+)? +{with_interval} +{p99} "
             assert re.search(row, text) and re.search(row, re.sub("<.*?>", " ", html.replace("</tr>", "\n")))
             assert (f"{p50} / {mean} / {p99}" in text) == ("replicas" in result["load"])
             medians = [claimed(columns["us"][answered(columns, kind, site)], 0.5) for site in cell["sites"]]
@@ -146,4 +150,6 @@ def test_line_1_the_tables_and_the_bars_show_the_figures_of_the_samples(run, mon
         assert f"{name} {shown(nth(us, 0.5))} ms" in medians and f"{name} {shown(us.mean())} ms" in means
     low, high = sorted(nth(columns["us"][answered(columns, "writes")], 0.5) for _, columns in cells[:2])
     verdict = " ".join(text.split()).partition("at the median")[2].partition(". ")[0]
-    assert ("a tie" if high <= 1.03 * low else f"{high / low:.2f} times as long") in verdict
+    starts, stops = zip(*(cell["kinds"]["writes"]["p50_interval"] for cell, _ in cells[:2]), strict=True)
+    lead = "not significant" if max(starts) <= min(stops) else f"{high / low:.2f} times as long"
+    assert ("a tie" if high <= 1.03 * low else lead) in verdict
