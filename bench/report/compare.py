@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from itertools import product
+from itertools import filterfalse, product
 from operator import itemgetter
 from typing import Any, Final
 
@@ -242,8 +242,11 @@ def _along(
 
 
 def metrics(result: Result) -> Iterator[tuple[Key, float]]:
-    """Yield the milliseconds at every site and of all sites together, and those of reads and writes in a mix."""
-    for cell in Findings(result).cells:
+    """Yield the milliseconds at every site and of all sites together, and those of reads and writes in a mix.
+
+    A cell with `doubts` has none: a site that gets no answer at all would lower the percentiles.
+    """
+    for cell in filterfalse(doubts, Findings(result).cells):
         where = {site: figures["execute_us"] for site, figures in cell["sites"].items()} | {"all": cell["pooled_us"]}
         if len(cell["kinds"]) > 1:
             where |= {f"all, {kind}": latency for kind, latency in cell["kinds"].items()}

@@ -9,9 +9,10 @@ import click
 
 from epaxos.bench.catalog import reader_of
 from epaxos.bench.harness.options import JSON, warn_unused
-from epaxos.bench.report.conclusions import cores, is_model
+from epaxos.bench.report.conclusions import Findings, cores, doubts, is_model
 from epaxos.bench.report.document import complete, differences, read
 from epaxos.bench.report.plain import Key, Result
+from epaxos.bench.report.site_files import merged
 from epaxos.errors import ConfigError
 from epaxos.runtime.terminal.amount import NOT_NEGATIVE
 from epaxos.runtime.terminal.columns import ABSENT, Column, render
@@ -54,10 +55,20 @@ def _other_settings(old: Result, new: Result) -> Iterator[str]:
         yield f"These results have different settings: {'; '.join(changed)}."
 
 
+def _remarks(path: Path, result: Result) -> Iterator[str]:
+    """Yield a sentence if a result is a model, and one for each of its cells that `metrics` leaves out."""
+    if is_model(result):
+        yield f"{path} is a model of {cores(result)}."
+    (whole,) = merged([result])
+    for load, cells in Findings(whole).loads.items() if whole["what"] == "compare" else ():
+        for cell in filter(doubts, cells):
+            yield f"{path}: {load}, {cell['shown']} is not compared: {'; '.join(doubts(cell))}."
+
+
 def as_table(rows: list[dict[str, Any]], least: float) -> str:
     """Return the rows that changed by at least the share `least`, the largest changes first."""
     if not rows:
-        return "These results have no metric in common: their workloads or systems differ."
+        return "These results have no metric in common: their workloads or systems differ, or are not compared."
     moved = [row for row in rows if abs(row["change"]) >= least or row["old"] == 0 != row["new"]]
     names = [name for name in Key._fields if any(row[name] for row in moved)]
     cells = [
@@ -98,9 +109,7 @@ def diff(old: Path, new: Path, least: float, as_json: bool) -> None:
         with complete(path, result):
             changes(result, result)
     rows = changes(*results)
-    models = [
-        f"{path} is a model of {cores(each)}." for path, each in zip((old, new), results, strict=True) if is_model(each)
-    ]
-    for text in (*models, *differences(results), *_other_settings(*results)):
+    remarks = (*_remarks(old, results[0]), *_remarks(new, results[1]))
+    for text in (*remarks, *differences(results), *_other_settings(*results)):
         click.echo(f"epaxos: {text}", err=True)
     click.echo(json.dumps(rows) if as_json else as_table(rows, least / 100))
