@@ -158,10 +158,12 @@ def flaws(cell: Result) -> list[str]:
     return found
 
 
-def busiest(cell: Result) -> tuple[str, str]:
+def _busiest(cell: Result, load: Result) -> tuple[str, str]:
     """Return the microseconds of CPU time and the bytes sent that one command costs the busiest replica."""
     share = cell.get("replica_share")
-    return count(share and 1e6 * share / cell["offered_per_s"]), count(cell.get("busiest_bytes_a_command"))
+    commands = sum(site["answered"] + site["failed"] for site in cell["sites"].values())  # also those of a burst
+    used_us = share and 1e6 * share * load["seconds"] * load.get("seeds", 1)
+    return count(used_us and used_us / commands), count(cell.get("busiest_bytes_a_command"))
 
 
 def _is_loose(latency: dict[str, Any], name: str) -> bool:
@@ -528,7 +530,8 @@ class Findings:
             rows += [
                 [load, kind, cell["shown"], f"p50 at {site}", ms(us), ms(raft_us)]
                 for site, us in ours["sites"].items()
-                if us and (raft_us := theirs["sites"].get(site)) and us > max(LOSS * raft_us, raft_us + noise_us)
+                if (raft_us := theirs["sites"].get(site)) is not None  # a local read takes 0 ms
+                and (us or 0) > max(LOSS * raft_us, raft_us + noise_us)
             ]
         return Table([*_LOSS_COLUMNS], rows, 4)
 
@@ -642,7 +645,7 @@ class Findings:
                 "/".join(count(cell["groups"][name]) for name in ("p50", "max")),
                 *(ratio(cell["syncs_a_command"]), count(cell["bytes_a_command"]), percent(cell.get("busy_share"))),
                 *(percent(cell.get("queued_share")), count(cell.get("checkpoints") or None)),
-                *busiest(cell),
+                *_busiest(cell, self.result["load"]),
             ]
             for load, cells in self.loads.items()
             for cell in cells
