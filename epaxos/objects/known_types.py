@@ -110,22 +110,25 @@ class KnownTypes:
     def import_class(self, module: str, name: str) -> None:
         """As `Finder.import_class`. A peer has named the module, so only what the release would import is run.
 
-        That may be a package around it, as `json` for `json.decoder`.
+        That may be a package around it, as `json` for `json.decoder`, or its wrapper, as `csv` for `_csv`.
         """
         imports = {*STANDARD_MODULES, *(name for each in modules_of(self._classes).values() for name in each.imports)}
-        around = itertools.accumulate(module.split("."), "{}.{}".format)
-        list(_imported((each for each in around if any(f"{x}.".startswith(f"{each}.") for x in imports)), name))
+        around = [*itertools.accumulate(module.split("."), "{}.{}".format), module.removeprefix("_")]
+        list(self._loaded((each for each in around if any(f"{x}.".startswith(f"{each}.") for x in imports)), name))
+
+    def _loaded(self, modules: Iterable[str], name: str) -> Iterator[Any]:
+        """As `_imported`, but skip the module of a class. It may be a script, which an import would run again."""
+        own = {next(iter(modules_of([base])), "") for cls in self._classes for base in cls.__mro__}
+        return _imported((each for each in modules if each not in own), name)
 
     def _defined(self, name: str, is_wanted: Callable[[Any], bool]) -> Any:
         """Return what the module of the class has under a name, or else the one value that the release defines."""
         for scope in self._scopes:
             if is_wanted(found := _look_up(scope, name)):
                 return found
-        # The module of a class may be a script, which an import would run again.
-        own = {next(iter(modules_of([base])), "") for cls in self._classes for base in cls.__mro__}
         outer = name.partition(".")[0]
         modules = [each for each, module in modules_of(self._classes).items() if outer in module.defined]
-        values = set(filter(is_wanted, _imported((each for each in modules if each not in own), name)))
+        values = set(filter(is_wanted, self._loaded(modules, name)))
         return values.pop() if len(values) == 1 else None
 
     @functools.cached_property

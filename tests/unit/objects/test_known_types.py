@@ -116,7 +116,7 @@ def test_record_of_the_release_comes_back_in_a_process_that_has_not_used_it(star
     assert repr(schema_of(start()).codec.loads(result)) == repr(job)
 
 
-@pytest.mark.parametrize(("module", "name"), [("shop_errors", "SoldOut"), ("tabnanny", "NannyNag")])
+@pytest.mark.parametrize(("module", "name"), [("shop_errors", "SoldOut"), ("tabnanny", "NannyNag"), ("csv", "Error")])
 def test_exception_has_its_class_in_a_process_that_has_not_imported_its_module(start, monkeypatch, module, name):
     """After `lazy import`, an `except` loads the module only once the exception has been made."""
     errors = "class SoldOut(Exception): pass"
@@ -124,14 +124,19 @@ def test_exception_has_its_class_in_a_process_that_has_not_imported_its_module(s
     with pytest.raises(Exception, match="1, 2, 3") as caught:
         cls().add()
     outcome = cbor2.loads(raised(caught.value, schema_of(cls).codec, is_legacy=False))
-    monkeypatch.delitem(sys.modules, module)
+    for each in {module, type(caught.value).__module__}:
+        monkeypatch.delitem(sys.modules, each)
     assert type(error_of(schema_of(start()).codec, outcome)) is getattr(importlib.import_module(module), name)
 
 
-def test_exception_imports_no_module_that_the_release_does_not_import(start):
-    codec = schema_of(start(app=app(), models=MODELS, script="class SoldOut(Exception): pass")).codec
-    outcome = raised(type("SoldOut", (KeyError,), {"__module__": "shop_script"})(), codec, is_legacy=False)
-    assert type(error_of(codec, cbor2.loads(outcome))) is KeyError and "shop_script" not in sys.modules
+@pytest.mark.parametrize("module", ["shop_script", "shop_app"])
+def test_exception_imports_neither_a_module_outside_of_the_release_nor_that_of_the_class(start, module):
+    """A worker may run the module of the class as a script, so that it is not loaded under its name."""
+    models = MODELS + "def home():\n    import shop_app"
+    codec = schema_of(start(app=app(), models=models, script="class SoldOut(Exception): pass")).codec
+    outcome = raised(type("SoldOut", (KeyError,), {"__module__": module})(), codec, is_legacy=False)
+    del sys.modules["shop_app"]
+    assert type(error_of(codec, cbor2.loads(outcome))) is KeyError and module not in sys.modules
 
 
 def test_same_code_as_bytecode_loads_the_snapshot_of_its_source(start, tmp_path):
