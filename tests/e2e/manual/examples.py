@@ -21,7 +21,7 @@ SMALLER: Final = {
     "epaxos bench compare(?!.* --trace )": "--seconds 1 --clients 1",
     "epaxos bench compare(?!.* --slow )": "--backend virtual",
     "epaxos bench compare.* --slow ": "--slow 2 --rates 5 --protocols epaxos",
-    "epaxos bench compare(?!.*(--sites|CA|--trace))": "--matrix mine.toml",
+    "epaxos bench compare(?!.*(--sites|--replicas|CA|--trace))": "--matrix mine.toml",
     "epaxos bench contention": "--seeds 1 --jobs 1 --rate 2 --seconds 1",
     "epaxos bench contention .*--each-victim": "--loads death --systems raft-tuned --matrix mine.toml",
     "epaxos bench failover": "--backend virtual --rate 2 --seconds 2 --matrix mine.toml",
