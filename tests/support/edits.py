@@ -27,7 +27,6 @@ import trio.testing
 
 import epaxos
 from epaxos.machines.release import release_of
-from epaxos.objects import proxy
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.cluster import History, place, set_world
 from tests.support.releases import module_of
@@ -128,7 +127,7 @@ class Sites:
     async def _run(self, cls, name, scope, finish, ended):
         arguments = place(self.cluster, name, self.events[name])
         if self.kind == "object":
-            opening = epaxos.replicate(cls, **arguments, admin=False, timeout_s=3)
+            opening = epaxos.replicate(cls, **arguments, admin=False, timeout_s=3, rng=self._rng)
         else:
             make = partial(cls, Path(self._folder, name)) if self.kind == "sqlite" else cls
             opening = epaxos.open_replica(machine=make, **arguments, rng=self._rng)
@@ -254,7 +253,6 @@ async def open_bank(kind, n=3, seed=0):
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.dict(os.environ, EPAXOS_RERUN=""),
-        patch.object(proxy, "open_replica", partial(epaxos.open_replica, rng=random.Random(seed))),
     ):
         async with open_cluster(epaxos.Config.parse(text), History) as cluster, trio.open_nursery() as nursery:
             set_world(cluster)

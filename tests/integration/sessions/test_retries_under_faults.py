@@ -191,8 +191,7 @@ class Words(epaxos.Replicated):
 class Objects(Program):
     async def open(self):
         @asynccontextmanager
-        async def replicate(config, name, machine, rng, **place):
-            self.monkeypatch.setattr("epaxos.objects.proxy.open_replica", partial(epaxos.open_replica, rng=rng))
+        async def replicate(config, name, machine, **place):
             options = {**place, "clients": True, "timeout_s": PATIENCE_S, "stop_timeout_s": REQUEST_S}
             async with epaxos.replicate(Words, config, name, **options) as self.handles[name]:
                 yield epaxos.replica_of(self.handles[name])
