@@ -520,7 +520,8 @@ class SyncLogReader:
         deadline_s = monotonic() + timeout_s
         goes_on = True
         while (entry := self._reader._next()) is None and goes_on:
-            goes_on = self._bridge.block(self._reader._fill_within, deadline_s - monotonic())
+            with _never_unknown():
+                goes_on = self._bridge.block(self._reader._fill_within, deadline_s - monotonic())
         return entry
 
     async def _poll(self, timeout_s: float) -> LogEntry | None:
@@ -529,7 +530,8 @@ class SyncLogReader:
         deadline_s = monotonic() + timeout_s
         goes_on = True
         while (entry := self._reader._next()) is None and goes_on:
-            goes_on = await self._bridge.wait(self._reader._fill_within, deadline_s - monotonic())
+            with _never_unknown():
+                goes_on = await self._bridge.wait(self._reader._fill_within, deadline_s - monotonic())
         return entry
 
     async def _yield(self) -> None:
@@ -545,10 +547,17 @@ class SyncLogReader:
         in the parent, where the child cannot reach it.
         """
         try:
-            yield
-        except (Rejected, Unknown) as error:
-            if isinstance(error, Unknown) and not self._reader._follows:  # a read has no effect: never raise Unknown
-                raise Rejected("closed", "the replica has shut down") from None
-            has_ended = isinstance(error, Unknown) or error.reason == "closed"
-            if self._bridge.is_forked or not (has_ended and self._reader._follows):
+            with _never_unknown():
+                yield
+        except Rejected as error:
+            if self._bridge.is_forked or not (error.reason == "closed" and self._reader._follows):
                 raise
+
+
+@contextmanager
+def _never_unknown() -> Iterator[None]:
+    """Raise Rejected for a read that the end of the replica's thread has interrupted, since a read has no effect."""
+    try:
+        yield
+    except Unknown:
+        raise Rejected("closed", "the replica has shut down") from None
