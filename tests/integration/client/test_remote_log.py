@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 import epaxos
 from epaxos import LogTruncated, PlainLog, Rejected, ResponseError
+from epaxos.client import lines
 from epaxos.client.link import encode
 from epaxos.engine.apply.log_position import Position
 from epaxos.node.calls.dispatcher import Dispatcher
@@ -25,6 +26,7 @@ from tests.conftest import MakeConfig
 from tests.support.cases import slow_except
 from tests.support.client_ports import Ports
 from tests.support.cluster import set_world, until
+from tests.support.plain_log import damage
 
 pytestmark = pytest.mark.trio
 
@@ -180,6 +182,88 @@ async def test_consumer_reads_what_its_near_replica_lacks_at_another(autojump_cl
         await anext(near.log(key=b"k"))
     async with sites.worker() as log:
         assert await payloads(log.log(key=b"k"), 2) == [b"old", b"new"]
+
+
+@pytest.mark.parametrize(
+    ("damaged", "short", "expected"),
+    [
+        ("CA", "", [0, 1, 2]),
+        ("CA VA", "", [0, 1, 2]),
+        ("CA VA IR", "", [0, None, 2]),
+        ("CA", "VA IR", [0, None, 2]),
+    ],
+)
+async def test_consumer_of_all_keys_gets_past_a_damaged_entry(
+    autojump_clock: MockClock, sites: Sites, damaged: str, short: str, expected: list[int | None]
+) -> None:
+    cluster = sites.cluster
+    for name in short.split():
+        await cluster.stop(name)
+        cluster.files[name] = replace(cluster.config, limits=replace(cluster.config.limits, log_bytes=0))
+        await sites.start(name)
+    for number in range(3):
+        await cluster.replicas["CA"].append(b"<%d>" % number, key=b"k")
+    for _ in range(3 if short else 0):
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await trio.sleep(3)
+    for name in damaged.split():
+        await damage(cluster, name, 1)
+    position = ""
+    found: dict[int | None, None] = {}
+    async with sites.worker() as log:
+        for _ in range(5):
+            try:
+                async for entry in log.log(position, follow=False):
+                    found[int(entry.payload[1:-1])] = None
+                break
+            except LogTruncated as error:
+                found |= {} if error.only_repeats else {None: None}
+                position = error.first
+    assert [*found] == expected
+
+
+async def test_concurrent_loads_take_turns_on_few_connections(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slowly(*args: Any) -> bytes:
+        await trio.sleep(1)
+        return await answer(*args)
+
+    async def connect(address: Any) -> trio.abc.Stream:
+        dialled.append(address)
+        return await sites.ports.connect(address)
+
+    async def load(key: bytes) -> None:
+        assert [entry.payload async for entry in log.log(key=key, follow=False)] == [key]
+
+    answer, dialled, keys = consumer_port.ConsumerConnection.answer, [], [b"%d" % number for number in range(20)]
+    monkeypatch.setattr(consumer_port.ConsumerConnection, "answer", slowly)
+    monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", connect)
+    monkeypatch.setattr(lines, "SHARED_MAX", 2)
+    await sites.cluster.replicas["CA"].propose_many([(key, [key]) for key in keys])
+    async with sites.worker(timeout_s=3) as log:
+        for _ in range(3):  # iterators that wait take no turn
+            assert await log.log(key=b"quiet").poll(0) is None
+        async with trio.open_nursery() as nursery:
+            for key in keys:
+                nursery.start_soon(load, key)
+    assert len(dialled) <= 1 + 3 + 2
+
+
+async def test_loads_that_wait_for_their_turn_fail_together_in_an_outage(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def load() -> None:
+        with pytest.raises(Rejected, match="no replica has given its log for 5 s"):
+            await anext(log.log(follow=False))
+
+    monkeypatch.setattr(lines, "SHARED_MAX", 1)
+    await sites.cluster.stop(*sites.cluster.config.names)
+    async with sites.worker(timeout_s=5) as log:
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                for _ in range(20):
+                    nursery.start_soon(load)
 
 
 async def test_outage_raises_rejected_and_the_iterator_goes_on(autojump_clock: MockClock, sites: Sites) -> None:
