@@ -470,12 +470,16 @@ class Findings:
         verb = f"is {'faster' if len(others) == 1 else 'fastest'}, with" if is_clear else "takes"
         text = f"{named([first])} {verb} {ms(least_us)} ms{':' if is_clear else ', and'} "
         text += "; ".join(beside(equal, found) for equal, found in groups)
+        loose = [cell for cell in having if _is_loose(cell["kinds"][kind], name)]
+        for cell in loose:
+            span = " to ".join(map(ms, ends(cell["kinds"][kind], name) or ()))
+            text += f"; the median under {cell['system']} may lie at {span} ms"
         if "undecided" not in verdicts or "trace" in self.result["load"]:
             return text
         # Four times the samples halve an interval. That of the median comes from the seeds.
         flag = "seconds" if name == "p99" else "seeds"
         longer = f"--{flag} {4 * self.result['load'].get(flag, 1):g}"
-        unless = ", unless a median falls between two sites" * any(_is_loose(c["kinds"][kind], name) for c in having)
+        unless = ", unless a median falls between two sites" * bool(loose)
         return f"{text} (a longer run narrows intervals that overlap{unless}: try {longer})"
 
     def _score(self) -> Iterator[str]:
