@@ -66,6 +66,12 @@ MUTANTS = {
         "        self._check_releases()\n",
         "",
     ),
+    "a-learner-blocks-the-last-snapshot": (
+        "machines/edited_machines gives_way",
+        "node.deploys.handover",
+        "self._unpin_learners(driver)",
+        "pass",
+    ),
     "a-stop-takes-no-snapshot": (
         "machines/edited_machines after_a_clean_stop and 1",
         "node.node",

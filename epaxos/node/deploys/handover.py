@@ -100,6 +100,8 @@ class Handover:
             self._tell(facts, in_force)
         if effects.unthrottles:
             driver.post(UnthrottleSnapshot(driver.now_us() + UNTHROTTLED_US))
+            if facts.newest < facts.checkpoint and not facts.is_writing:  # the last checkpoint got no snapshot
+                self._unpin_learners(driver)
         if effects.request is not None:
             nursery.start_soon(self._submit, effects.request)
         self._stepped.unpark_all()
@@ -146,6 +148,17 @@ class Handover:
         for peer in absent - self._unpinned:
             driver.post(Unpin(peer))
         self._unpinned = absent
+
+    def _unpin_learners(self, driver: Driver) -> None:
+        """End the pins of learners, which could block the snapshot that a stop or a switch awaits for a whole fetch.
+
+        A learner only has to fetch a later snapshot. A voter keeps its pin, since a majority may need its copy.
+        """
+        roster = driver.membership.roster
+        voters = roster.others()
+        for peer in roster.peers.values():
+            if peer not in voters:
+                driver.post(Unpin(peer.id))
 
     async def _submit(self, request: Ask | bytes) -> None:
         is_applied = False

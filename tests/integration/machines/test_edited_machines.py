@@ -9,10 +9,12 @@ import trio
 
 import epaxos
 from epaxos.engine.apply.releases import RECORDED_SINCE, RELEASES, RUNS_MAX
+from epaxos.engine.snapshot.fetch import Transfer
 from epaxos.engine.snapshot.merger import Merger
 from epaxos.messages import FetchAny
 from tests.support.bank import Bank, Greedy, kill, paid, pay
 from tests.support.cluster import running, small, until
+from tests.support.members import join, restart
 
 pytestmark = [pytest.mark.trio, pytest.mark.quick]
 
@@ -371,3 +373,18 @@ async def test_rolling_deploy_of_a_harmless_edit_under_load_needs_no_step(autoju
             nursery.cancel_scope.cancel()
         for name in cluster.config.names:
             assert (await paid(cluster, name)).keys() >= acknowledged
+
+
+async def test_fetch_of_a_learner_gives_way_to_the_last_snapshot_of_a_stop(autojump_clock, make_config, monkeypatch):
+    monkeypatch.setattr(Transfer, "requests", lambda transfer, now_us: [])  # the fetch takes long
+    async with running(make_config(1), Bank) as cluster:
+        await pay(cluster, "a")
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        join(cluster, "D")
+        await until(lambda: " MB" in str(cluster.events("D", "fetching")))
+        await pay(cluster, "b")
+        await cluster.replicas["CA"].snapshot(fresh=True)
+        await pay(cluster, "c")
+        await restart(cluster, Greedy, "CA")
+        assert not cluster.events("CA", "stopped_unsaved")
+        assert await paid(cluster) == dict.fromkeys("abc", 98)
