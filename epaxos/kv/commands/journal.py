@@ -366,7 +366,7 @@ class Journal:
 
     def _follow[V](self, value: V) -> V | _Followed:
         """Return what a step keeps of a value that stays in the store. A lone script is charged for its copies."""
-        if type(value) is not bytes or len(value) < _FOLLOWED_BYTES or self._store.journal is not self:
+        if not isinstance(value, bytes) or len(value) < _FOLLOWED_BYTES or self._store.journal is not self:
             return value
         return self._followed.setdefault(id(value), _Followed(value))
 
