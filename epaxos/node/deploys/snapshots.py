@@ -215,7 +215,17 @@ class Deploy:
         if self._durable != facts.durable:
             self._durable = facts.durable
             self._deadline_s = 2 * facts.now_s - self._began_s + STALL_S
-        return facts.now_s >= self._deadline_s or not (facts.has_quorum or facts.is_writing)
+        return facts.now_s >= self._deadline_s or not (facts.has_quorum or facts.is_writing or _awaits_peer(facts))
+
+
+def _awaits_peer(facts: Facts) -> bool:
+    """True during a deploy if a voter has just lost its links, or has only one of them again.
+
+    Say that IR is down, and CA runs the new release. At the first old call CA drops its state, and its links with it.
+    If VA gave up its stop at that moment, no voter would have a snapshot with that call.
+    """
+    is_returning = (each.is_loading or (each.away_s is None and not each.is_linked) for each in facts.others)
+    return facts.is_mixed and any(is_returning)
 
 
 def _owes_quiet(facts: Facts) -> bool:
