@@ -163,7 +163,7 @@ def _busiest(cell: Result, load: Result) -> tuple[str, str]:
     share = cell.get("replica_share")
     commands = sum(site["answered"] + site["failed"] for site in cell["sites"].values())  # also those of a burst
     used_us = share and 1e6 * share * load["seconds"] * load.get("seeds", 1)
-    return count(used_us and used_us / commands), count(cell.get("busiest_bytes_a_command"))
+    return count(used_us / commands if used_us and commands else None), count(cell.get("busiest_bytes_a_command"))
 
 
 def _is_loose(latency: dict[str, Any], name: str) -> bool:
