@@ -8,7 +8,7 @@ Replicas cut the blocks in different places, so no result depends on them.
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import accumulate, islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -188,11 +188,13 @@ class SortedSet:
         lowest, highest = self._blocks[0][0][0], self._blocks[-1][-1][0]
         if lowest == highest:
             return self._count(find, (lowest, text), None)
-        return find(range(len(self)), text, key=self._member)
+        ends = list(accumulate(map(len, self._blocks)))
 
-    def _member(self, rank: int) -> bytes:
-        at, place = self._locate(rank)
-        return self._blocks[at][place][1]
+        def member(rank: int) -> bytes:
+            at = bisect_right(ends, rank)
+            return self._blocks[at][rank - ends[at]][1]
+
+        return find(range(len(self)), text, key=member)
 
     def _count(self, find: Callable[..., int], bound: object, key: Callable[[Item], Any] | None) -> int:
         """Return the number of items before the place where `find` would put `bound`."""

@@ -15,6 +15,8 @@ _LONG: Final = "local s = ('a'):rep(1e7)"
 _LIST: Final = "local t = {} for i = 1, 7000 do t[i] = 1 end"
 _KEYS: Final = "for i = 1, 5000 do redis.call('set', 'k' .. i, 1) end"
 _SET: Final = "for i = 1, 5000 do redis.call('sadd', 's', i) end"
+_QUEUE: Final = "for i = 1, 20000 do redis.call('rpush', 'l', i) end"
+_SCORES: Final = "for i = 1, 20000 do redis.call('zadd', 'z', i, i) end"
 _NAMES: Final = ",".join(f"v{number}" for number in range(3000))
 
 HEAVY: Final = {
@@ -42,6 +44,7 @@ HEAVY: Final = {
     "bitmaps": ("local n = 0", "n = n + 1 redis.call('setbit', n, 8e7, 1)"),
     "words": (_LIST, "redis.call('exists', unpack(t))"),
     "scans": (_KEYS, "redis.call('scan', 0, 'match', '*:job', 'count', 1000)"),
+    "list searches": (_QUEUE, "redis.call('lpos', 'l', 'x')"),
     "unions": (_SET + " local n = 0", "n = n + 1 redis.call('zunionstore', n, 1, 's')"),
     "copies": (_SET + " local n = 0", "n = n + 1 redis.call('sunionstore', n, 's')"),
 }
@@ -61,6 +64,7 @@ LIGHT: Final = {
     "logarithms": ("", "math.log10(1e-300)"),
     "long match": ("local s = ('a'):rep(6e7)", "s:find('a*')"),
     "calls": ("", "redis.call('hincrby', 'h', 'f', 1)"),
+    "lexical ranges": (_SCORES, "redis.call('zlexcount', 'z', '[a', '[b')"),
     "new keys": ("local n = 0", "n = n + 1 redis.call('sadd', n, 1)"),
     "library depth": ("", "tostring(setmetatable({}, {__tostring = tostring}))"),
     "large read": (_LIST + " redis.call('set', 1, ('a'):rep(9e5))", "redis.call('mget', unpack(t, 1, 1000))"),
