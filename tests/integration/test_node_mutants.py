@@ -45,8 +45,14 @@ MUTANTS = {
     "a-result-is-dropped-between-two-attempts": (
         "objects/shared_calls attempt_has_timed_out",
         "engine.sessions.session_table",
-        "session.unclaimed[stamp.number] = result",
+        "self.held[number] = result",
         "pass",
+    ),
+    "only-the-origin-of-a-session-holds-its-long-results": (
+        "objects/deploys peer_is_killed",
+        "engine.sessions.session_table",
+        "if stamp.session.is_private:",
+        "if stamp.session.is_private and session.submitted:",
     ),
     "shared-calls-outlive-their-callers": (
         "objects/shared_calls callers_have_left",

@@ -17,7 +17,17 @@ from typing import Final
 
 import cbor2
 
-from epaxos.engine.sessions.stamps import NOT_KEPT, RESULT_BYTES, WIDE_CALLS, Applied, Ended, Opening, SessionId, Stamp
+from epaxos.engine.sessions.stamps import (
+    NOT_KEPT,
+    RESULT_BYTES,
+    WIDE_CALLS,
+    WINDOW,
+    Applied,
+    Ended,
+    Opening,
+    SessionId,
+    Stamp,
+)
 from epaxos.errors import Rejected, Unknown
 from epaxos.machines.object_commands import without_long_outcomes
 from epaxos.runtime import cbor
@@ -26,6 +36,8 @@ from epaxos.storage.damage import newer
 VERSION: Final = 1
 PINNED_MAX: Final = 1024
 """The most numbers that are pinned in one session. A further pin replaces the oldest. See `Sessions.pin`."""
+HELD_BYTES_MAX: Final = WINDOW * RESULT_BYTES
+"""The most bytes that one session holds besides its saved results, which have the same bound. See `Session.hold`."""
 
 Outcome = bytes | Rejected | Unknown
 """The outcome of a command: its result, or why there is none."""
@@ -93,12 +105,12 @@ class Session:
     """The numbers of `Sessions.pin`, as an ordered set. Only this replica has them, and it does not save them."""
     submitted: int = 0
     """The highest number that was submitted at this replica, for `Sessions.repeated`. It is not saved either."""
-    unclaimed: dict[int, bytes] = field(default_factory=dict)
-    """The results of `Sessions.keep_unclaimed`. Nor are these."""
+    held: dict[int, bytes] = field(default_factory=dict)
+    """The results of `hold`. Nor are these."""
 
     def result(self, number: int) -> bytes | Applied:
         """Return the outcome of a copy of an executed number."""
-        result = self.results.get(number, self.unclaimed.get(number))
+        result = self.results.get(number, self.held.get(number))
         return Applied(NOT_KEPT) if result is None else result
 
     def keeps(self, number: int) -> bool:
@@ -111,15 +123,24 @@ class Session:
             self.results.pop(number, None)
             if self.fingerprints:
                 self.fingerprints.pop(number, None)
+            if self.held:
+                self.held.pop(number, None)
 
     def raise_low_watermark(self, low_watermark: int) -> None:
         """Drop the results up to `low_watermark`: the client has them. This does not mark any number as executed."""
         before = self.low_watermark
         self.low_watermark = low_watermark
         is_short = low_watermark - before <= len(self.results)
-        self.drop(range(before + 1, low_watermark + 1) if is_short else [*self.results, *self.fingerprints])
-        if self.unclaimed:
-            self.unclaimed = dict(_above(low_watermark, self.unclaimed))
+        self.drop(range(before + 1, low_watermark + 1) if is_short else [*self.results, *self.fingerprints, *self.held])
+
+    def hold(self, number: int, result: bytes) -> None:
+        """Keep a result above `RESULT_BYTES` in memory only. Like a pin, this changes only the reply to a copy.
+
+        Up to 256 calls of an object share a command in a private session. They would all lack their short results if an
+        outage outlasted an attempt, or if the voter to which they were forwarded crashed.
+        """
+        if self.keeps(number) and sum(map(len, self.held.values())) + len(result) <= HELD_BYTES_MAX:
+            self.held[number] = result
 
 
 def _above(low_watermark: int, kept: dict[int, bytes]) -> list[tuple[int, bytes]]:
@@ -237,33 +258,24 @@ class Sessions:
         session.fingerprints.pop(number, None)
 
     def keep(self, stamp: Stamp, result: bytes) -> bool:
-        """Keep the result of a command that took effect. Return False if the result is not kept.
+        """Keep the result of a command that took effect. Return False if the result is not to be saved.
 
-        A result is not kept if no retry can need it, or if it exceeds `RESULT_BYTES` for each call that it may have.
+        A result is not saved if no retry can need it, or if it exceeds `RESULT_BYTES` for each call that it may have.
         Calls that share a command lose only the outcomes that they would lose alone.
         """
+        session = self._sessions[stamp.session]
         if len(result) > RESULT_BYTES:
+            if stamp.session.is_private:
+                session.hold(stamp.number, result)
             if not stamp.session.is_wide:
                 return False
             wide_bytes = WIDE_CALLS * RESULT_BYTES
             if len(result) > wide_bytes and len(result := without_long_outcomes(result, RESULT_BYTES)) > wide_bytes:
                 return False
-        session = self._sessions[stamp.session]
         if (number := stamp.number) > session.low_watermark or number in session.pinned:  # `keeps`, without its call
             session.results[number] = result
             return True
         return False
-
-    def keep_unclaimed(self, stamp: Stamp | Opening | None, result: bytes) -> None:
-        """Keep a result of any length at this replica, whose attempt has ended before the command executed.
-
-        Up to 256 calls of an object share a command in a private session. If an outage outlasts an attempt, all of them
-        would lack their short results. Like a pin, this changes only the reply to a copy.
-        """
-        if type(stamp) is Stamp and stamp.session.is_private:
-            session = self._sessions.get(stamp.session)
-            if session is not None and stamp.number > session.low_watermark:
-                session.unclaimed[stamp.number] = result
 
     def end(self, ended: Iterable[Ended]) -> None:
         """End the sessions that a Barrier names, unless they were active in the meantime."""

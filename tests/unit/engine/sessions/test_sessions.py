@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.command import READ, Entry
-from epaxos.engine.sessions.session_table import NumberSet, Sessions
+from epaxos.engine.sessions.session_table import HELD_BYTES_MAX, NumberSet, Sessions
 from epaxos.engine.sessions.stamps import (
     RESULT_BYTES,
     WIDE_CALLS,
@@ -107,18 +107,29 @@ def test_a_long_result_is_not_kept_and_its_command_takes_effect_once_all_the_sam
 
 
 @pytest.mark.parametrize("session", [S, S.as_private()])
-def test_an_unclaimed_result_of_a_private_session_stays_in_memory_until_the_floor_passes_it(session) -> None:
+def test_a_long_result_of_a_private_session_stays_in_memory_until_the_floor_passes_it(session) -> None:
     result = bytes(RESULT_BYTES + 1)
     stamp = Stamp(session, 1, 0)
     sessions = Sessions()
     sessions.open(Opening(session, fifo=False))
-    assert sessions.judge(stamp) is None and not sessions.keep(stamp, result)
+    assert sessions.judge(stamp) is None
     saved = sessions.save()
-    sessions.keep_unclaimed(stamp, result)
+    assert not sessions.keep(stamp, result)
     assert (sessions.outcome(stamp) == result) == (sessions.judge(stamp) == result) == session.is_private
     assert sessions.save() == saved
     assert sessions.judge(Stamp(session, 2, 1)) is None
     assert isinstance(sessions.judge(stamp), Unknown)
+
+
+def test_the_long_results_that_a_private_session_holds_are_bounded() -> None:
+    half = bytes(HELD_BYTES_MAX // 2)
+    stamps = [Stamp(S.as_private(), number, floor) for number, floor in ((1, 0), (2, 0), (3, 0), (4, 1))]
+    sessions = Sessions()
+    sessions.open(Opening(S.as_private(), fifo=False))
+    for stamp in stamps:
+        assert sessions.judge(stamp) is None
+        sessions.keep(stamp, half)
+    assert [sessions.outcome(stamp) is half for stamp in stamps] == [False, True, False, True]
 
 
 def test_a_wide_session_keeps_a_long_result_for_each_of_its_calls() -> None:
