@@ -46,9 +46,14 @@ class Voter(NamedTuple):
         Suppose that CA loads for 20 s, and VA opens the old release again after 3 s. CA then finds old calls after the
         snapshot, and fetches the next one, for ever. Since CA has reported those 20 s, VA waits long enough.
         """
+        return self.loading_s > 0
+
+    @property
+    def loading_s(self) -> float:
+        """The time for which `is_loading` stays True, unless the voter returns."""
         if self.away_s is None or self.report.is_stopping:
-            return False
-        return self.away_s < RECONNECT_S + 2 * self.report.load_ms / 1e3
+            return 0
+        return max(RECONNECT_S + 2 * self.report.load_ms / 1e3 - self.away_s, 0)
 
 
 class Facts(NamedTuple):

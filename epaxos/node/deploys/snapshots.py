@@ -211,10 +211,13 @@ class Deploy:
 
         No fixed time fits every state, since a snapshot of gigabytes takes minutes. So each sync counts as progress,
         and moves the deadline. Without any deadline, a hung peer would cost each stop its whole `stop_timeout_s`.
+        During a deploy, a voter that drops its state gets the time that its starts need.
         """
         if self._durable != facts.durable:
             self._durable = facts.durable
             self._deadline_s = 2 * facts.now_s - self._began_s + STALL_S
+        if facts.is_mixed and (loading_s := max((each.loading_s for each in facts.others), default=0)):
+            self._deadline_s = max(self._deadline_s, facts.now_s + loading_s)
         return facts.now_s >= self._deadline_s or not (facts.has_quorum or facts.is_writing or _awaits_peer(facts))
 
 
