@@ -45,14 +45,20 @@ MUTANTS = {
     "a-result-is-dropped-between-two-attempts": (
         "objects/shared_calls attempt_has_timed_out",
         "engine.sessions.session_table",
-        "self.held[number] = result",
-        "pass",
+        "if self.holds_long_results:",
+        "if False:",
     ),
     "only-the-origin-of-a-session-holds-its-long-results": (
         "objects/deploys peer_is_killed",
         "engine.sessions.session_table",
+        "if self.holds_long_results:",
+        "if self._sessions[stamp.session].submitted:",
+    ),
+    "a-worker-loses-long-results-in-a-deploy": (
+        "objects/shared_calls drops_its_state",
+        "engine.sessions.session_table",
+        "if self.holds_long_results:",
         "if stamp.session.is_private:",
-        "if stamp.session.is_private and session.submitted:",
     ),
     "shared-calls-outlive-their-callers": (
         "objects/shared_calls callers_have_left",

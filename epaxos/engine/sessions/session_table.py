@@ -17,17 +17,8 @@ from typing import Final
 
 import cbor2
 
-from epaxos.engine.sessions.stamps import (
-    NOT_KEPT,
-    RESULT_BYTES,
-    WIDE_CALLS,
-    WINDOW,
-    Applied,
-    Ended,
-    Opening,
-    SessionId,
-    Stamp,
-)
+from epaxos.engine.sessions.long_results import LongResults
+from epaxos.engine.sessions.stamps import NOT_KEPT, RESULT_BYTES, WIDE_CALLS, Applied, Ended, Opening, SessionId, Stamp
 from epaxos.errors import Rejected, Unknown
 from epaxos.machines.object_commands import without_long_outcomes
 from epaxos.runtime import cbor
@@ -36,8 +27,6 @@ from epaxos.storage.damage import newer
 VERSION: Final = 1
 PINNED_MAX: Final = 1024
 """The most numbers that are pinned in one session. A further pin replaces the oldest. See `Sessions.pin`."""
-HELD_BYTES_MAX: Final = WINDOW * RESULT_BYTES
-"""The most bytes that one session holds besides its saved results, which have the same bound. See `Session.hold`."""
 
 Outcome = bytes | Rejected | Unknown
 """The outcome of a command: its result, or why there is none."""
@@ -105,13 +94,6 @@ class Session:
     """The numbers of `Sessions.pin`, as an ordered set. Only this replica has them, and it does not save them."""
     submitted: int = 0
     """The highest number that was submitted at this replica, for `Sessions.repeated`. It is not saved either."""
-    held: dict[int, bytes] = field(default_factory=dict)
-    """The results of `hold`. Nor are these."""
-
-    def result(self, number: int) -> bytes | Applied:
-        """Return the outcome of a copy of an executed number."""
-        result = self.results.get(number, self.held.get(number))
-        return Applied(NOT_KEPT) if result is None else result
 
     def keeps(self, number: int) -> bool:
         """True if a copy of this number may need its result and its fingerprint."""
@@ -123,24 +105,13 @@ class Session:
             self.results.pop(number, None)
             if self.fingerprints:
                 self.fingerprints.pop(number, None)
-            if self.held:
-                self.held.pop(number, None)
 
     def raise_low_watermark(self, low_watermark: int) -> None:
         """Drop the results up to `low_watermark`: the client has them. This does not mark any number as executed."""
         before = self.low_watermark
         self.low_watermark = low_watermark
         is_short = low_watermark - before <= len(self.results)
-        self.drop(range(before + 1, low_watermark + 1) if is_short else [*self.results, *self.fingerprints, *self.held])
-
-    def hold(self, number: int, result: bytes) -> None:
-        """Keep a result above `RESULT_BYTES` in memory only. Like a pin, this changes only the reply to a copy.
-
-        Up to 256 calls of an object share a command in a private session. They would all lack their short results if an
-        outage outlasted an attempt, or if the voter to which they were forwarded crashed.
-        """
-        if self.keeps(number) and sum(map(len, self.held.values())) + len(result) <= HELD_BYTES_MAX:
-            self.held[number] = result
+        self.drop(range(before + 1, low_watermark + 1) if is_short else [*self.results, *self.fingerprints])
 
 
 def _above(low_watermark: int, kept: dict[int, bytes]) -> list[tuple[int, bytes]]:
@@ -157,6 +128,9 @@ class Sessions:
         self.tagged = Counter[int]()
         """The number of sessions with each `SessionId.tag`."""
         self._sessions: dict[SessionId, Session] = {}
+        self.holds_long_results = False
+        """True for a program's machine. In the key-value store, a pop or `GETDEL` must free its memory at once."""
+        self._long = LongResults()
         self.machine_version = 1
         """The `machine_version` that is in force. It has nothing to do with sessions, but is stored in this table since
         every snapshot and backup has one."""
@@ -199,7 +173,7 @@ class Sessions:
         session = self._sessions[stamp.session]
         if stamp.fifo != session.fifo or stamp.mismatch(session.fingerprints.get(stamp.number, b"")):
             return None
-        return session.result(stamp.number)
+        return self._result(stamp.session, stamp.number)
 
     def pin(self, id_: SessionId, number: int) -> None:
         """Keep the result of a number at this replica, even once the low watermark has passed it.
@@ -220,6 +194,7 @@ class Sessions:
         self.touched[opening.session] = None
         self.tagged[opening.session.tag] += opening.session not in self._sessions
         self._sessions[opening.session] = Session(opening.fifo)
+        self._long.retain(self._is_needed)  # a session that is opened again gives its numbers to other commands
 
     def judge(self, stamp: Stamp) -> Outcome | None:
         """Return None if a command takes effect, or its outcome if it does not.
@@ -239,7 +214,7 @@ class Sessions:
         if number <= executed.last and number in executed:
             if used := stamp.mismatch(session.fingerprints.get(number, b"")):
                 return used
-            return session.result(number)
+            return self._result(id_, number)
         if fifo and number != executed.last + 1:
             return Rejected("out_of_order", f"number {number} follows {executed.last}: resubmit in order")
         executed.add(number)
@@ -263,19 +238,28 @@ class Sessions:
         A result is not saved if no retry can need it, or if it exceeds `RESULT_BYTES` for each call that it may have.
         Calls that share a command lose only the outcomes that they would lose alone.
         """
-        session = self._sessions[stamp.session]
         if len(result) > RESULT_BYTES:
-            if stamp.session.is_private:
-                session.hold(stamp.number, result)
+            if self.holds_long_results:
+                self._long.retain(self._is_needed)
+                self._long.put(stamp.session, stamp.number, result)
             if not stamp.session.is_wide:
                 return False
             wide_bytes = WIDE_CALLS * RESULT_BYTES
             if len(result) > wide_bytes and len(result := without_long_outcomes(result, RESULT_BYTES)) > wide_bytes:
                 return False
+        session = self._sessions[stamp.session]
         if (number := stamp.number) > session.low_watermark or number in session.pinned:  # `keeps`, without its call
             session.results[number] = result
             return True
         return False
+
+    def _is_needed(self, id_: SessionId, number: int) -> bool:
+        return self.has_executed(id_, number) and self._sessions[id_].keeps(number)
+
+    def _result(self, id_: SessionId, number: int) -> bytes | Applied:
+        """Return the outcome of a copy of an executed number."""
+        result = self._long.get(id_, number) or self._sessions[id_].results.get(number)
+        return Applied(NOT_KEPT) if result is None else result
 
     def end(self, ended: Iterable[Ended]) -> None:
         """End the sessions that a Barrier names, unless they were active in the meantime."""
@@ -321,6 +305,7 @@ class Sessions:
             )
             for origin, incarnation, number, fifo, low_watermark, intervals, results, *more in rows
         }
+        self._long = LongResults()
         self.touched = dict.fromkeys(self._sessions)
         self.tagged = Counter(session.tag for session in self._sessions)
 

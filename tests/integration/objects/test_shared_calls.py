@@ -9,6 +9,7 @@ import trio
 import epaxos
 from epaxos.client import shared_calls
 from epaxos.client.link import Link
+from epaxos.engine.sessions import long_results
 from epaxos.engine.sessions.stamps import RESULT_BYTES, WIDE_CALLS, WIDE_WINDOW
 from epaxos.machines.object_commands import parse
 from epaxos.node.embedding import admin_port, object_port
@@ -147,6 +148,7 @@ def lose_first_replies(monkeypatch):
 
 
 async def test_shared_calls_keep_their_largest_results_when_the_reply_is_lost(autojump_clock, opened, monkeypatch):
+    monkeypatch.setattr(long_results, "BYTES_MAX", 0)  # as after a fetch
     size_bytes = RESULT_BYTES - 10
     async with opened() as office, office.worker() as desk:
         lose_first_replies(monkeypatch)
@@ -159,6 +161,7 @@ async def test_long_result_in_a_lost_reply_fails_only_its_own_call(autojump_cloc
     def draw(number):
         return desk.draw(number, size_bytes=WIDE_CALLS * RESULT_BYTES if number % 10 == 5 else 0)
 
+    monkeypatch.setattr(long_results, "BYTES_MAX", 0)  # as after a fetch
     async with opened() as office, office.worker() as desk:
         lose_first_replies(monkeypatch)
         found = await together(draw, range(40))
@@ -254,6 +257,24 @@ async def test_replica_refuses_a_malformed_request_and_a_number_beyond_the_wide_
             await write(WIDE_WINDOW + 1, [signed])
         await write(WIDE_WINDOW, [signed] * WIDE_CALLS)
         assert await office.commands() == [WIDE_CALLS]
+
+
+@pytest.mark.parametrize("count", [1, 8])
+async def test_worker_gets_long_results_while_its_voter_drops_its_state_in_a_deploy(autojump_clock, count):
+    class Queue(Shop):
+        @epaxos.writes("number")
+        def take(self, number):
+            return (b"%d" % number).ljust(300_000)
+
+    async with open_shop(cls=Queue, has_workers=True) as sites:
+        sites.is_open = sites.visits = False
+        await sites.stop("CA")
+        await sites.start(type("Edited", (Queue,), {}), "CA")
+        await until(lambda: "CA" in sites.at and sites.replica("CA").status()["sends_calls_on"])
+        for name in "VA", "IR":  # the reply is still on its way when CA executes the command
+            sites.cluster.network.wire(name, "CA").bytes_per_s = 1_000_000
+        async with epaxos.connect(Queue, sites.cluster.config, "CA") as queue:
+            assert await together(queue.take, range(count)) == [(b"%d" % each).ljust(300_000) for each in range(count)]
 
 
 async def test_voter_whose_release_is_not_in_force_sends_shared_calls_on(autojump_clock):

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, strategies as st
 
 from epaxos.command import READ, Entry
-from epaxos.engine.sessions.session_table import HELD_BYTES_MAX, NumberSet, Sessions
+from epaxos.engine.sessions import long_results
+from epaxos.engine.sessions.session_table import NumberSet, Sessions
 from epaxos.engine.sessions.stamps import (
     RESULT_BYTES,
     WIDE_CALLS,
@@ -106,30 +107,42 @@ def test_a_long_result_is_not_kept_and_its_command_takes_effect_once_all_the_sam
         assert len(sessions.save()) <= RESULT_BYTES + 100
 
 
-@pytest.mark.parametrize("session", [S, S.as_private()])
-def test_a_long_result_of_a_private_session_stays_in_memory_until_the_floor_passes_it(session) -> None:
-    result = bytes(RESULT_BYTES + 1)
-    stamp = Stamp(session, 1, 0)
+def holding(*stamps: Stamp, result: bytes) -> Sessions:
+    """Return the table of a program's machine, in which these commands have had this result."""
     sessions = Sessions()
-    sessions.open(Opening(session, fifo=False))
-    assert sessions.judge(stamp) is None
-    saved = sessions.save()
-    assert not sessions.keep(stamp, result)
-    assert (sessions.outcome(stamp) == result) == (sessions.judge(stamp) == result) == session.is_private
-    assert sessions.save() == saved
-    assert sessions.judge(Stamp(session, 2, 1)) is None
+    sessions.holds_long_results = True
+    for session in dict.fromkeys(stamp.session for stamp in stamps):
+        sessions.open(Opening(session, fifo=False))
+    for stamp in stamps:
+        assert sessions.judge(stamp) is None and not sessions.keep(stamp, result)
+    return sessions
+
+
+def test_a_long_result_of_a_program_is_held_in_memory_only() -> None:
+    stamp = Stamp(S, 1, 0)
+    sessions = holding(stamp, result=(result := bytes(RESULT_BYTES + 1)))
+    assert sessions.outcome(stamp) == sessions.judge(stamp) == result
+    sessions.load(sessions.save())
     assert isinstance(sessions.judge(stamp), Unknown)
 
 
-def test_the_long_results_that_a_private_session_holds_are_bounded() -> None:
-    half = bytes(HELD_BYTES_MAX // 2)
-    stamps = [Stamp(S.as_private(), number, floor) for number, floor in ((1, 0), (2, 0), (3, 0), (4, 1))]
-    sessions = Sessions()
-    sessions.open(Opening(S.as_private(), fifo=False))
-    for stamp in stamps:
-        assert sessions.judge(stamp) is None
-        sessions.keep(stamp, half)
-    assert [sessions.outcome(stamp) is half for stamp in stamps] == [False, True, False, True]
+def test_a_held_result_does_not_answer_for_another_command_of_its_number() -> None:
+    stamp = Stamp(S, 1, 0)
+    sessions = holding(stamp, result=bytes(RESULT_BYTES + 1))
+    sessions.open(Opening(S, fifo=False))
+    assert sessions.judge(stamp) is None and sessions.keep(stamp, b"short")
+    assert sessions.judge(stamp) == b"short"
+
+
+@pytest.mark.parametrize(("floor", "held"), [(0, [False, True, True]), (1, [True, False, True])])
+def test_held_results_are_bounded_and_those_that_their_client_has_go_first(floor, held) -> None:
+    stamps = Stamp(S.as_private(), 1, 0), Stamp(S, 1, 0), Stamp(S, 2, floor)
+    sessions = holding(*stamps, result=(half := bytes(long_results.BYTES_MAX // 2)))
+    huge = Stamp(S, 3, floor)
+    assert sessions.judge(huge) is None
+    sessions.keep(huge, bytes(long_results.BYTES_MAX + 1))
+    assert [sessions.outcome(stamp) is half for stamp in stamps] == held
+    assert isinstance(sessions.outcome(huge), Unknown)
 
 
 def test_a_wide_session_keeps_a_long_result_for_each_of_its_calls() -> None:
