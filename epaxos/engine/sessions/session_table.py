@@ -182,6 +182,8 @@ class Sessions:
         A pin changes the reply to a copy, and never whether a command takes effect.
         """
         if (session := self._sessions.get(id_)) is not None:
+            if not session.keeps(number):  # its fingerprint is gone, so the pin must not bring its long result back
+                self._long.retain(self._is_needed)
             session.pinned[number] = None
             if len(session.pinned) > PINNED_MAX:
                 del session.pinned[oldest := next(iter(session.pinned))]
@@ -257,8 +259,13 @@ class Sessions:
         return self.has_executed(id_, number) and self._sessions[id_].keeps(number)
 
     def _result(self, id_: SessionId, number: int) -> bytes | Applied:
-        """Return the outcome of a copy of an executed number."""
-        result = self._long.get(id_, number) or self._sessions[id_].results.get(number)
+        """Return the outcome of a copy of an executed number.
+
+        A long result counts only while its fingerprint is kept. Otherwise it might answer another command.
+        """
+        session = self._sessions[id_]
+        held = self._long.get(id_, number) if session.keeps(number) else None
+        result = held or session.results.get(number)
         return Applied(NOT_KEPT) if result is None else result
 
     def end(self, ended: Iterable[Ended]) -> None:

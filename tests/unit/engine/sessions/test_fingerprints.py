@@ -2,9 +2,12 @@
 
 from itertools import product
 
+import pytest
+
 from epaxos.command import Entry
 from epaxos.engine.sessions.session_table import PINNED_MAX, Sessions
 from epaxos.engine.sessions.stamps import (
+    RESULT_BYTES,
     WINDOW,
     Applied,
     CopyOf,
@@ -55,3 +58,16 @@ def test_pins_are_bounded_and_never_saved():
     assert table.save() == table_of(PINNED_MAX + 1).save()
     assert isinstance(table.judge(stamp(1)), Applied) and table.judge(stamp(2)) == b"2"
     assert isinstance(table.judge(stamp(2, b"other")), NumberUsed)
+
+
+@pytest.mark.parametrize("is_pinned_late", [False, True])
+def test_a_long_result_does_not_outlast_the_fingerprint_of_its_command(is_pinned_late):
+    table = table_of(0)
+    table.holds_long_results = True
+    assert table.judge(stamp(1)) is None
+    table.keep(stamp(1), bytes(RESULT_BYTES + 1))
+    assert table.judge(stamp(2)) is None
+    if is_pinned_late:
+        table.pin(ID, 1)
+    assert isinstance(table.outcome(stamp(1, b"other")), Applied)
+    assert isinstance(table.judge(stamp(1, b"other")), Applied)
