@@ -113,6 +113,7 @@ async def fetching(bytes_per_s, sites=3):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(autojump_clock):
     async with fetching(14 * MBIT) as (cluster, peers, returning):
 
@@ -127,6 +128,7 @@ async def test_fetch_leaves_a_source_that_turns_thin_after_its_rival_has_lost(au
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_rivals_among_equal_peers_add_little_to_a_fetch(autojump_clock, monkeypatch):
     tried_bytes, on_part = [], rivals.Rivals.on_part
 
@@ -142,6 +144,7 @@ async def test_rivals_among_equal_peers_add_little_to_a_fetch(autojump_clock, mo
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_fetch_tries_a_peer_again_whose_link_was_thin_in_its_trial(autojump_clock):
     async with fetching(MBIT // 12) as (cluster, peers, returning):
         await trio.sleep(60)

@@ -34,6 +34,7 @@ async def keep_writing(cluster: Cluster, name: str, size: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("incompressible")
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_a_replica_whose_writes_time_out_is_not_ready_until_they_would_succeed(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str

@@ -203,7 +203,7 @@ async def _write(world: World, host: Host, beside: str) -> float:
     """Write more than one packet to a key of this site, and return how long that took. Raises Violation."""
     began_s = trio.current_time()
     try:
-        await world.clients[host].execute("SET", f"of {host.name}", bytes(2 * _PACKET_BYTES))
+        await world.clients[host].execute("SET", f"of {host.name}", world.noise.randbytes(2 * _PACKET_BYTES))
     except EpaxosError as error:
         raise Violation(f"a bad neighbour fails a write of another site: {host}, beside {beside}: {error}") from None
     return trio.current_time() - began_s

@@ -43,7 +43,7 @@ def test_the_benchmark_measures_what_the_planner_computes(capsys: pytest.Capture
     assert [cell["protocol"] for cell in result["cells"]] == ["epaxos", "raft"]
     for cell in result["cells"]:
         computed_us = choices[cell["protocol"]]["local_reads"]["mean_write_us"]
-        assert cell["kinds"]["writes"]["p50"] == pytest.approx(computed_us, rel=0.06)
+        assert cell["kinds"]["writes"]["mean"] == pytest.approx(computed_us, rel=0.06)
         assert cell["kinds"]["reads"]["p50"] < 1_000
         assert cell["local_share"] > 0.8
     assert Findings(result).latencies().head[-1] == "local"

@@ -1,6 +1,7 @@
 """The operator of the load `embedded`: late starts, deploys, stalls, new disks, restores and mistakes."""
 
 import random
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -203,7 +204,9 @@ async def _change(life: Life, voters: list[Host], method: str, argument: str) ->
             await _start(life, [learner])
         # A learner that could reach only a repaired voter has that voter's short history.
         for learner in [each for each in voters if life.was_damaged and each not in before]:
-            if f"the learner {learner.name} lacks entries" in str(found):
+            if lack := re.search(f"the learner {learner.name} lacks entries that (\\w+) has", str(found)):
+                if "--from" in learner.flags:  # or it would copy the repaired voter again
+                    learner.flags = (*learner.flags[: learner.flags.index("--from")], "--from", lack[1])
                 await life.stop(learner)
                 life.wipe(learner)  # the remedy that the error names
                 await _start(life, [learner])
