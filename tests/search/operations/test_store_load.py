@@ -60,7 +60,7 @@ MUTANTS = {
         "Streams", "kv.keyspace.stream:Group.deliver", "self.pending.put(id_, to)", "pass", "neither pending nor"
     ),
     "watch-is-ignored": Mutant(
-        "Bank", "kv.keyspace.store:Store.unmark", "return False\n", "return True\n", "money appears"
+        "Bank", "kv.commands.transactions:exec_", "if not all(", "if False and all(", "money appears"
     ),
     "a-pipeline-has-no-order": Mutant(
         "Appends", "kv.server.connection:Connection._id_for", "client.is_ordered or ", "", "overtakes an earlier one"

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from epaxos.engine.epochs.configuration import Configuration
+from epaxos.ids import InstanceId
 from epaxos.messages import Message
 from epaxos.protocols.epaxos.echo import Echoes
 from epaxos.protocols.leader.flow import Window
@@ -45,8 +46,6 @@ LATE_PARTITION_SEED = 12300156
 """A partition is due to end after all faults are healed, on a link of the replica that stays cut off."""
 FROZEN_LEADER_SEED = 11801746
 """All three voters are damaged, and their leader is silent."""
-TWO_HALVES_SEED = 9101220
-"""Only two voters have a command. Its batch is damaged at one, and its decision at the other."""
 
 pytestmark = pytest.mark.slow
 
@@ -166,9 +165,22 @@ def test_the_end_of_a_partition_does_not_reconnect_a_silent_replica() -> None:
     assert run_seed(LATE_PARTITION_SEED, protocol="vr", n=3, play=LOADS["locks"]()).violations == ()
 
 
-def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command() -> None:
-    result = run_seed(TWO_HALVES_SEED, protocol="epaxos", n=3)
-    assert (result.violations, result.excused[Tolerated.NO_SOUND_QUORUM.label]) == ((), 1)
+@pytest.mark.parametrize(("damaged", "outcome"), [({b"decision"}, Tolerated.NO_SOUND_QUORUM), (set(), None)])
+def test_the_operator_acts_if_no_running_voter_can_read_a_whole_command(
+    monkeypatch: pytest.MonkeyPatch, damaged: set[bytes], outcome: Tolerated | None
+) -> None:
+    """A command's batch is damaged at one voter, and perhaps its decision at the next. The third voter is silent."""
+    id_ = InstanceId(epoch=0, lane=0, slot=1)
+    nodes = [Mock(me=me, withheld=keys, flaws=keys) for me, keys in enumerate([{b"batch"}, damaged, set()])]
+    for node in nodes:
+        node.engine.epoch = id_.epoch
+        node.unrepaired.return_value = list(node.flaws)
+        node.executor.executed.return_value = {id_}
+    epoch = Mock(lanes=(0, 1, 2), **{"configuration.protocol": "epaxos"})
+    cluster = Mock(nodes=nodes, epochs={0: epoch}, rngs=RandomStreams(0), **{"latest.epoch": 0, "swarm.kinds": ()})
+    monkeypatch.setattr(Damage, "_id_of", lambda *_: id_)
+    monkeypatch.setattr(Damage, "_has_quorums", lambda *_: False)
+    assert Damage(cluster).intervene(nodes[2:]) is outcome
 
 
 def test_a_throttled_simulated_link_sends_slowly_until_the_throttle_ends() -> None:

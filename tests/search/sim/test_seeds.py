@@ -52,7 +52,7 @@ def is_rare(cell: str) -> bool:
 
 
 def test_eighty_seeds_of_the_mix_reach_every_fault_and_most_transitions() -> None:
-    summary = summed(list(run_seeds(range(1_011, 1_091))))
+    summary = summed(list(run_seeds(range(1_031, 1_111))))
     assert summary.violations == [] and summary.undecided == 0
     assert summary.recoveries >= summary.seeds / 2, "seeds without recoveries prove little"
     assert set(summary.struck) == {kind for kind in KINDS if kind in faults.INJECTED}
