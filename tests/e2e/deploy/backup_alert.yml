@@ -1,5 +1,5 @@
 # For `promtool test rules`. The clock begins at 0, and each series has one value every 5 minutes.
-rule_files: [../../deploy/alerts.yml]
+rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 5m
 tests:
   - name: a backup after 10 hours counts for 26 hours, although its replica restarts
