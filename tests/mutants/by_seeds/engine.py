@@ -86,7 +86,6 @@ ENGINE: Final[tuple[Mutant, ...]] = (
         n=3,
         needs=(BLACKOUT,),
         load="timed",
-        quick=True,
     ),
     Mutant(
         name="a-switch-that-passes-the-leases",
