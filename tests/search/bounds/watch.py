@@ -153,6 +153,8 @@ class Watch:
                     [ast.Name(name)], ast.Call(ast.Attribute(attr="declare"), [_, ast.Attribute(ast.Name(home), same)])
                 ) if home in modules:
                     yield name, (modules[home], same)  # a module of `ext/` keeps another one's constant as a C integer
+                case ast.Assign([ast.Name(name)], ast.Call(ast.Attribute(attr="declare"), [_, ast.Name(same)])):
+                    yield name, (module, same)  # or its own, since other modules cannot import a C integer
                 case ast.AnnAssign(target=ast.Name(name), value=value) | ast.Assign([ast.Name(name)], value):
                     if name.isupper() and _is_integer(value):
                         yield name, (module, name)
