@@ -106,6 +106,7 @@ async def test_link_progress_follows_what_is_acknowledged(
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.usefixtures("incompressible")
 async def test_a_large_value_on_slow_peer_links_is_not_a_failure(autojump_clock: MockClock, world: World) -> None:
     for other in ("VA", "IR"):
         wire = world.cluster.network.wire("CA", other)

@@ -111,6 +111,7 @@ async def test_an_idle_worker_does_not_delay_a_stop(autojump_clock, nursery):
         await stop(site.gateway)
 
 
+@pytest.mark.usefixtures("incompressible")
 @pytest.mark.parametrize("slow_s", [6, 14])  # before and after the deadline of the pop
 async def test_a_stop_waits_for_a_slow_pop(autojump_clock, world, slow_s):
     await ask(world.call("CA"), "rpush jobs job")
