@@ -275,6 +275,7 @@ class Sessions:
                 del self._sessions[one.session]
                 self.tagged[one.session.tag] -= 1
                 self.touched[one.session] = None
+        self._long.retain(self._is_needed)
 
     def _went_on(self, ended: Ended) -> bool:
         return ended.unless_after is not None and self.last(ended.session) > ended.unless_after

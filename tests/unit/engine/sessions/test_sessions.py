@@ -1,6 +1,7 @@
 """The session table alone: windows, results, floors, FIFO, ends; as a function of the order of conflicting commands."""
 
 import itertools
+import sys
 
 import cbor2
 import pytest
@@ -124,6 +125,13 @@ def test_a_long_result_of_a_program_is_held_in_memory_only() -> None:
     assert sessions.outcome(stamp) == sessions.judge(stamp) == result
     sessions.load(sessions.save())
     assert isinstance(sessions.judge(stamp), Unknown)
+
+
+def test_a_held_result_is_freed_when_its_session_ends() -> None:
+    sessions = holding(Stamp(S, 1, 0), result=(result := bytes(RESULT_BYTES + 1)))
+    references = sys.getrefcount(result)
+    sessions.end([Ended(S, None)])
+    assert sys.getrefcount(result) == references - 1
 
 
 def test_a_held_result_does_not_answer_for_another_command_of_its_number() -> None:
