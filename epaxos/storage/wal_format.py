@@ -61,11 +61,11 @@ AHEAD_PAGES: Final = 256
 """The file grows in steps of this many pages, filled with zeros: an overwrite syncs twice as fast as an append."""
 
 BATCHES_MIN: Final = 4
-"""The ring grows to at least this multiple of the largest write batch that it holds. `Wal.free` always keeps one batch,
-which may lie anywhere in the ring. With this multiple, the next batch still fits."""
+"""With enough free space on the disk, the ring grows to at least this multiple of its largest write batch. The next
+batch then fits beside the one that `Wal.free` always keeps, wherever that lies."""
 BATCHES_USUAL: Final = 16
-"""With enough free space on the disk, the ring grows to this multiple instead of `BATCHES_MIN`. With a smaller ring,
-the table would commit, with two syncs, after every other large write batch."""
+"""Up to `GROWTH_MAX`, the ring grows to this multiple instead of `BATCHES_MIN`. With a smaller ring, the table would
+commit, with two syncs, after every other large write batch."""
 GROWTH_MAX: Final = 8
 """When the ring grows because of `BATCHES_USUAL`, it grows to at most this multiple of its initial size."""
 
@@ -139,7 +139,8 @@ class Wal:
         self.used_bytes = 0
         """The total size of the write batches that must not be overwritten."""
         self.has_free_space = True
-        """False if the disk is short of space. The ring then grows only as far as it must."""
+        """False if the disk is short of space. The ring then grows only if a batch has no other way to fit, since the
+        table's file may have taken all but its own free pages."""
         self._least_bytes = size_bytes
         self._page_bytes = page_bytes
         self._at = 0
@@ -156,7 +157,10 @@ class Wal:
             self.size_bytes = max(self.size_bytes, self._ring_bytes(size_bytes))
         offset = self._room(size_bytes)
         if offset is None:
-            return None
+            if len(self._kept) > 1:
+                return None
+            offset = self._at  # `free` never releases the last batch, so waiting would make no room
+            self.size_bytes = offset + size_bytes
         self._kept.append(_Kept(sequence, offset, size_bytes))
         self.used_bytes += size_bytes
         self._at = offset + size_bytes
@@ -181,7 +185,9 @@ class Wal:
 
     def _ring_bytes(self, largest_bytes: int) -> int:
         """Return the size that the ring should have if its largest write batch takes `largest_bytes`."""
-        usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX) if self.has_free_space else 0
+        if not self.has_free_space:
+            return max(self._least_bytes, self.used_bytes)
+        usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX)
         return max(self._least_bytes, usual_bytes, largest_bytes * BATCHES_MIN)
 
     def _room(self, size_bytes: int) -> int | None:

@@ -33,6 +33,12 @@ def lived(case):
     return life
 
 
+def passes_on_tmpfs(repository, seed):
+    words = [sys.executable, "-m", "tests.search.space", str(seed)]
+    done = subprocess.run(words, cwd=repository, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 @pytest.mark.parametrize(
     "case",
     [
@@ -75,9 +81,14 @@ def test_the_how_to_frees_a_full_disk(case, steps):
 def test_the_spool_of_save_finds_room(repository, conditions):
     """Only a real file system shows this: the spool cannot use the free pages of LMDB's file."""
     seed = next(seed for seed in count() if Case.of(seed)[2 : 3 + len(conditions)] == ("spooled", *conditions))
-    words = [sys.executable, "-m", "tests.search.space", str(seed)]
-    done = subprocess.run(words, cwd=repository, capture_output=True, text=True, timeout=WITHIN_S, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    passes_on_tmpfs(repository, seed)
+
+
+@pytest.mark.e2e
+def test_the_wal_goes_on_after_failed_snapshots_have_given_the_disk_to_the_table(repository):
+    """The operator lowers the reserve, and each snapshot that is given up leaves LMDB's file longer."""
+    assert Case.of(910015) == Case("vr", 3, "own", "smaller", "rising", "growth", 5, 1)
+    passes_on_tmpfs(repository, 910015)
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_space_refuses_last_what_frees_space(size_bytes, limit_bytes, tight_byte
         space.on_free_space(FreeSpace(left_bytes, size_bytes, size_bytes))
         taken = map(space.takes, (Demand.WRITE, Demand.READ, Demand.DELETE, Demand.CLEAR))
         assert [not space.is_tight, *taken] == [mark >= given_up for mark in range(5)]
-        assert space.takes(Demand.SCAN) == (space.snapshot_room_bytes(GB // 4) > 0) == space.takes(Demand.DELETE)
+        assert space.takes(Demand.SCAN) == (space.snapshot_room_bytes(GB // 4, 0) > 0) == space.takes(Demand.DELETE)
         assert space.takes(Demand.NONE)
 
 
@@ -61,7 +61,13 @@ def test_space_refuses_last_what_frees_space(size_bytes, limit_bytes, tight_byte
 def test_a_small_snapshot_may_take_half_of_whatever_is_left(free_bytes, set_aside_bytes):
     space = Space(GB)
     space.on_free_space(FreeSpace(free_bytes, 9 * GB, 9 * GB, set_aside_bytes=set_aside_bytes))
-    assert space.short_since(0) == 0 and [*map(space.snapshot_room_bytes, (0, MB))] == [MB, 0]
+    assert space.short_since(0) == 0 and [space.snapshot_room_bytes(each, 0) for each in (0, MB)] == [MB, 0]
+
+
+def test_a_snapshot_ends_at_its_mark_although_its_last_parts_are_not_stored_yet():
+    space = Space(GB)
+    space.on_free_space(FreeSpace(510 * MB, 9 * GB, 9 * GB))
+    assert space.snapshot_room_bytes(GB, 10 * MB) > 0 >= space.snapshot_room_bytes(GB, 10 * MB + 1)
 
 
 def test_an_unfinished_snapshot_takes_no_room_from_deletes():

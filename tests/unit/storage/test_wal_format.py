@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import product
 
 import pytest
 
@@ -45,9 +46,10 @@ class Crashed:
         assert table | lacking.records() == self.states[lacking.newest]
 
 
-def crashed(rng: random.Random) -> Crashed:
+def crashed(rng: random.Random, *, has_free_space: bool = True) -> Crashed:
     """Write batches of many sizes, several to a sync, and cut the power during the last sync."""
     disk, stages = Crashed(), Stages(Wal(7, rng.choice((32, 512)) * PAGE, page_bytes=PAGE), 0)
+    stages.log.has_free_space = has_free_space
     disk.write(stages.open())
     disk.table[POSITION] = stages.position.encode()
     for left in reversed(range(rng.randrange(1, 40))):
@@ -78,14 +80,14 @@ def used_pages(disk: Crashed, rng: random.Random) -> list[int]:
 
 
 def test_wal_recovery_never_mistakes_a_power_cut_for_damage() -> None:
-    for seed in SEEDS:
-        disk = crashed(random.Random(seed))
+    for seed, has_free_space in product(SEEDS, (True, False)):
+        disk = crashed(random.Random(seed), has_free_space=has_free_space)
         disk.check_recovery(disk.data)
 
 
 def test_wal_recovery_loses_nothing_to_one_damaged_page() -> None:
-    for seed in SEEDS:
-        disk = crashed(rng := random.Random(seed))
+    for seed, has_free_space in product(SEEDS, (True, False)):
+        disk = crashed(rng := random.Random(seed), has_free_space=has_free_space)
         for at in used_pages(disk, rng):
             data, other = disk.data.copy(), rng.randrange(len(disk.data) // PAGE) * PAGE
             flipped = (int.from_bytes(data[at : at + PAGE]) ^ 1 << rng.randrange(8 * PAGE)).to_bytes(PAGE)
@@ -94,11 +96,43 @@ def test_wal_recovery_loses_nothing_to_one_damaged_page() -> None:
 
 
 def test_wal_recovery_refuses_a_file_truncated_among_its_write_batches() -> None:
+    """Releases without a header always had a roomy ring. In a tight one the header shows a cut: `test_wal_file.py`."""
     for seed in SEEDS:
         disk = crashed(rng := random.Random(seed))
         for at in used_pages(disk, rng):
             with pytest.raises(StorageError, match=r"cut short|not the write-ahead log"):
                 disk.check_recovery(disk.data[: at + rng.choice((0, 1, PAGE))])
+
+
+def places_on_a_full_disk(pages):
+    """Place batches of so many pages in a ring of 32, and yield the first page of each. None overlaps a kept one."""
+    ring, kept = Wal(7, 32 * PAGE, page_bytes=PAGE), []
+    ring.has_free_space = False
+    for sequence, count in enumerate(pages, 1):
+        batch = write_batch(sequence, [(b"k", bytes((count - 1) * PAGE))])
+        if (placed := ring.place(batch, sequence, 0)) is None:
+            ring.free(sequence - 1)
+            del kept[:-1]
+            placed = ring.place(batch, sequence, 0)
+        first = placed.offset // wal_format.COPIES // PAGE
+        assert not any(first < each.stop and each.start < first + count for each in kept)
+        kept.append(range(first, first + count))
+        yield first
+
+
+@pytest.mark.parametrize(
+    ("pages", "firsts"),
+    [([15] * 5, [0, 15, 0, 15, 0]), ([10, 10, 15, 15], [0, 10, 20, 0]), ([1, 40, 1], [0, 1, 0])],
+    ids=["waiting makes room", "the kept batch is in the way", "larger than the ring"],
+)
+def test_on_a_full_disk_the_ring_grows_only_if_waiting_would_not_help(pages, firsts):
+    assert [*places_on_a_full_disk(pages)] == firsts
+
+
+def test_on_a_full_disk_each_batch_finds_a_place_within_three_times_the_largest():
+    for seed in SEEDS:
+        pages = random.Random(seed).choices(range(1, 50), k=40)
+        assert max(map(int.__add__, places_on_a_full_disk(pages), pages)) < 3 * max(pages)
 
 
 def test_a_wal_in_the_older_format_without_duplicate_batches_is_not_mistaken_for_a_truncated_file() -> None:
