@@ -186,7 +186,7 @@ class Wal:
     def _ring_bytes(self, largest_bytes: int) -> int:
         """Return the size that the ring should have if its largest write batch takes `largest_bytes`."""
         if not self.has_free_space:
-            return max(self._least_bytes, self.used_bytes)
+            return self._least_bytes
         usual_bytes = min(largest_bytes * BATCHES_USUAL, self._least_bytes * GROWTH_MAX)
         return max(self._least_bytes, usual_bytes, largest_bytes * BATCHES_MIN)
 
