@@ -169,7 +169,7 @@ MUTANTS = {
         "if not found:",
     ),
     "a-merge-repeats-own-batches": (
-        "log/merged_history second_fetch and epaxos and Echo",
+        "log/merged_history second_fetch and epaxos and PlainLog",
         "engine.log.merge",
         "executed.add(logged.batch.name)",
         "pass",
@@ -780,7 +780,7 @@ MUTANTS = {
         "now_us - self._answered_us",
     ),
     "preparing-is-no-progress": (
-        "../unit/engine/handover peer_prepares",
+        "../unit/engine/history_offer peer_prepares",
         "engine.snapshot.history_offer",
         "progress_us >= self._answered_us",
         "progress_us > self._answered_us",

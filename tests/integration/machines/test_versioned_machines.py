@@ -294,7 +294,7 @@ async def test_switch_of_an_unused_cluster_awaits_old_code_that_only_a_peer_has_
 
 
 @pytest.mark.trio
-@pytest.mark.parametrize("down_s", [2.5, 3.4, 5])
+@pytest.mark.parametrize("down_s", [2.2, 2.5, 3.4, 5, 5.2])
 async def test_switch_of_an_unused_cluster_awaits_a_running_voter_whose_dial_backs_off(
     autojump_clock, cluster_text, down_s
 ):
