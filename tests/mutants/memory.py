@@ -199,7 +199,7 @@ _ROWS: Final = {
         "copy small-zset k#",
     ),
     "replaced-values-are-free": (
-        ("kv.keyspace.budget", "self.built += len(args)", "pass"),
+        ("kv.keyspace.budget", "self.built += len(strings) if is_scripted else 0", "pass"),
         kv.test_a_script_is_charged_for_the_values_that_it_replaces,
     ),
     "waste-adds-up": (
