@@ -171,7 +171,10 @@ RELEASE: Final = Level(
     },
     skips={
         **NEWER_PYTHON,
-        "there is one version": "the part `pure` has no compiled module to compare with",
+        **dict.fromkeys(
+            ("there is one version", "got empty parameter set for (machine)", "got empty parameter set for (make)"),
+            "the part `pure` has no compiled module to test",
+        ),
         "this host cannot mount a btrfs": "it needs a loop device, and a kernel with btrfs",
     },
     background=("systems", "reach", "loads", "operations", "space", "memory", "mutants"),
