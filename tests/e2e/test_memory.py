@@ -59,7 +59,8 @@ async def test_one_full_replica_stops_the_writes_of_all_until_keys_are_deleted(p
             assert count * 1_000_000 < int(limit) < 300_000_000
             with pytest.raises(epaxos.Rejected, match=r"^no_memory"):
                 await kv.set("k", "v")
-            assert await kv.execute("DEL", *(f"page:{number}" for number in range(20))) == 20
+            # Under `ulimit -d`, the first `heap.STACKS_BYTES` that go back to the system lower the limit too.
+            assert await kv.execute("DEL", *(f"page:{number}" for number in range(count // 2))) == count // 2
             await until_writable(cluster, "CA")
             await kv.set("k", "v")
             cluster.check()
