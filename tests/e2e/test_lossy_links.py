@@ -1,6 +1,7 @@
 """Copies on the kernel's TCP: a link that loses packets gets them, and a clean or a full one does not."""
 
 import os
+from base64 import b85encode
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from epaxos.topology.lab import bring_up, tear_down
 
 pytestmark = [
     pytest.mark.e2e,
+    pytest.mark.alone,  # one late segment makes a link count as full for half a minute
     pytest.mark.netns,
     pytest.mark.trio,
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
@@ -34,7 +36,7 @@ async def test_only_a_lossy_link_with_room_gets_copies(lab, tmp_path):
 
         async def write(key):
             for _ in range(writes):
-                await cluster.ask("A", "SET", key, "v" * size_bytes)
+                await cluster.ask("A", "SET", key, b85encode(os.urandom(size_bytes)).decode())
 
         before = (await cluster.status("A"))["peers"]["B"]["copied_bytes"]
         async with trio.open_nursery() as nursery:
