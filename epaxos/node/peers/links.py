@@ -28,7 +28,7 @@ from epaxos.engine.epochs.configuration import Configuration
 from epaxos.engine.submission import PeerEpoch
 from epaxos.ids import PeerId, ReplicaId
 from epaxos.messages import Message
-from epaxos.net.compression import COMPRESSED_SINCE, FRAME_BYTES_MIN, compressed
+from epaxos.net.compression import FRAME_BYTES_MIN, compressed
 from epaxos.net.encrypted import underlying, until_outdated
 from epaxos.net.endpoint import BROKEN, CLOSED, Carry, carry, reason, remote_address
 from epaxos.net.frames import (
@@ -159,7 +159,7 @@ class Links:
         """
         now = now_us() if self._delays_us else 0
         frame = encode_frame(message, True)
-        if len(frame) >= FRAME_BYTES_MIN and self._rollback_check.version.number >= COMPRESSED_SINCE:
+        if len(frame) >= FRAME_BYTES_MIN:
             self._send_long(peers, frame, now)
             return
         for id_ in peers:

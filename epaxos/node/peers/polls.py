@@ -20,8 +20,6 @@ from epaxos.node.peers.roster import Peer, Roster
 from epaxos.runtime import cbor
 from epaxos.runtime.clock import now_us
 
-SINCE: Final = 13
-"""A peer that does not know this cluster version is not asked: it would close its link."""
 POLLS_MAX: Final = 10_000
 """The most polls of one replica that are under way."""
 QUEUE_BYTES: Final = 4 << 20
@@ -123,7 +121,7 @@ class Polls:
 
     def _awaited(self, poll: _Poll) -> list[Peer]:
         peers = self._roster.peers.values()
-        return [peer for peer in peers if peer.is_linked and peer.newest >= SINCE and peer not in poll.answers]
+        return [peer for peer in peers if peer.is_linked and peer not in poll.answers]
 
     def _end(self, number: int, outcome: list[bytes] | Rejected) -> None:
         poll = self._polls.pop(number)

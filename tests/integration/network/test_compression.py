@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from epaxos.net.compression import COMPRESSED_SINCE
 from epaxos.runtime import system
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.bursts import MBIT, regions, succeeds
@@ -90,14 +89,6 @@ async def test_a_replica_without_zstd_joins_with_plain_links(
         monkeypatch.setattr("epaxos.node.assembly.HAS_ZSTD", False)
         await cluster.start(lacking)
         assert [name for name, share in (await shares_sent(cluster)).items() if share < 1] == compressed
-
-
-async def test_nothing_is_compressed_before_the_upgrade_is_finished(autojump_clock, make_config):
-    async with unstarted(make_config(3)) as cluster:
-        for disk in cluster.disks.values():
-            disk.agreed = COMPRESSED_SINCE - 1
-        await cluster.start()
-        assert min((await shares_sent(cluster)).values()) > 1
 
 
 @pytest.mark.skipif(not system.IS_LINUX, reason="only Linux tells of losses")
