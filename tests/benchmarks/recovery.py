@@ -19,7 +19,7 @@ from epaxos.bench.load.tally import percentile
 from epaxos.command import NOP, Payload
 from epaxos.ids import InstanceId, ReplicaId
 from epaxos.messages import Message
-from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
+from epaxos.protocols.epaxos.hot_keys.distances import predict
 from epaxos.protocols.epaxos.kinds import bitmap, options_of
 from epaxos.protocols.epaxos.messages import PreAccept
 from epaxos.protocols.interface import Order
@@ -102,7 +102,7 @@ class _Run:
     def __init__(self, options: RecoveryOptions, number: int) -> None:
         self.options = options
         matrix = options.load_matrix()
-        core = options_of(bitmap(contended(matrix.rtt_us)[0]))  # from the start, so that the run has one epoch
+        core = options_of(bitmap(predict(matrix.rtt_us, 1).fixed_quorum), 1)  # so that the run has one epoch
         self.bench = VirtualBench(matrix, options=core, detect_us=options.detect_ms * 1_000, seed=options.seed + number)
         self.victim = number % self.bench.n
         self.begun: dict[InstanceId, None] = {}

@@ -18,7 +18,7 @@ from epaxos.bench.report.conclusions import Findings
 from epaxos.cli import cli
 from epaxos.cli.commands.plan import plan as plan_command
 from epaxos.errors import ConfigError
-from epaxos.protocols.epaxos.hot_keys.fixed_quorum import contended
+from epaxos.protocols.epaxos.hot_keys.distances import predict
 from epaxos.topology import load
 from epaxos.topology.options import holder_sites
 from epaxos.topology.planner import Mix
@@ -108,13 +108,15 @@ def by_hand_us(matrix, weights, mix, voters, leader, quorum):
     """Return the mean latency of one placement, without the planner. There are at most six voters."""
     rtt, majority = matrix.between_us, len(voters) // 2 + 1
     holders = [each for each in voters if each in mix.holders]
-    hot_us = dict(zip(voters, contended(matrix.only(voters).rtt_us)[1], strict=True)) if leader is None else {}
+    busy = {min(range(len(voters)), key=lambda lane: rtt(site, voters[lane])) for site in weights}
+    times = predict(matrix.only(voters).rtt_us, mix.conflict, busy) if leader is None else None
 
     def through(via):
         proposer = leader or via
         commit = rtt(via, proposer) + sorted(rtt(proposer, each) for each in voters)[(quorum or majority) - 1]
         seen = max(((rtt(via, proposer) + rtt(proposer, each) + rtt(each, via)) / 2 for each in holders), default=0)
-        write = (1 - mix.conflict) * max(commit, seen) + mix.conflict * max(hot_us.get(via, commit), seen)
+        cold, hot = (each[voters.index(via)] for each in times[1:]) if times else (commit, commit)
+        write = (1 - mix.conflict) * max(cold, seen) + mix.conflict * max(hot, seen)
         return (1 - mix.read_share) * write + mix.read_share * commit * (via not in holders)
 
     def client(site):

@@ -50,10 +50,22 @@ def test_conflicts_cost_a_round_trip_to_the_core_and_raft_nothing() -> None:
 
 
 def test_it_says_raft_where_raft_wins() -> None:
+    choices = plan(load("gcp13"), {"SG": 1.0}, sizes=[13])
+    assert (choices[0].protocol, choices[0].leader) == ("raft", "SG")
+    assert advice(choices).startswith("Take raft led from SG")
+
+
+def test_it_says_epaxos_for_many_voters_since_central_sites_need_no_fast_quorum() -> None:
     matrix = load("gcp13")
-    choices = plan(matrix, dict.fromkeys(matrix.sites, 1.0), sizes=[13])
-    assert (choices[0].protocol, choices[0].leader) == ("raft", "IA")
-    assert advice(choices).startswith("Take raft led from IA")
+    best = plan(matrix, dict.fromkeys(matrix.sites, 1.0), sizes=[13])[0]
+    assert best.protocol == "epaxos" and best.clients_us["IA"] < bounds.epaxos_fast_us(matrix, "IA")
+
+
+def test_the_fixed_quorum_of_a_plan_follows_the_share_of_conflicts() -> None:
+    matrix = load("gcp13", ["NL", "UK", "JP", "TW", "DE"])
+    weights = dict.fromkeys(matrix.sites, 1.0)
+    (calm,), (hot,) = (plan(matrix, weights, sizes=[5], mix=Mix(each), protocols=["epaxos"]) for each in (0, 1))
+    assert calm.core != hot.core == ("NL", "UK", "DE") and calm.hot_us == hot.mean_us
 
 
 def test_the_order_of_many_sites_does_not_matter(tmp_path: Path) -> None:

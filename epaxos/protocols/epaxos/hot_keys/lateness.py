@@ -38,7 +38,7 @@ LATE: Final = "late"
 LATE_PERIODS: Final = 7
 """A late quorum member is left out of new quorums for this many times `avoid_us`, or until it answers in time.
 
-That time is shorter than `fixed_quorum.BROKEN_US`. So a single stall does not change the fixed quorum, even if no
+That time is shorter than `fixed_quorum.CONFIRM_US`. So a single stall does not change the fixed quorum, even if no
 further batch lets the member show that it is punctual again.
 """
 
