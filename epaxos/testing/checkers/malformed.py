@@ -34,7 +34,7 @@ def exceptions_at_variants(
                 with opened() as machine, suppress(Refused), _bounded():
                     if isinstance(machine, DescribedMachine):  # the program does not write its parser
                         break
-                    if type(result := machine.apply(variant)) is not bytes:
+                    if not isinstance(result := machine.apply(variant), bytes):
                         raise TypeError(f"apply returned {type(result).__name__}, not bytes")
             except KeyboardInterrupt:
                 raise
