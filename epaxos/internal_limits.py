@@ -29,7 +29,8 @@ class InternalLimits(NamedTuple):
     """Execution waits for the disk while logged replies of this size are not durable. Small: most commands wait for a
     sync. Large: the replies overrun the disk's queue."""
     logged_reply_bytes: int = 256 << 20
-    """If the replies of one batch are larger, those above 64 KiB may not be logged, since all share one write."""
+    """If the replies of one batch are larger, those above 64 KiB may not be logged, since all share one write.
+    A log that retains eight times this size takes eight times as much."""
     erased_entries: int = 256
     """The compacted instances that one step of the compactor deletes. Small: an idle or a full replica frees its disk
     slowly. Large: one sync takes long."""

@@ -18,11 +18,14 @@ LARGE_BYTES = 1 << 15
 call."""
 DELETED = 0xFFFFFFFF
 """In place of the length of a value."""
+VALUE_BYTES_MAX = DELETED - 4
+"""The length of the longest value. The write-ahead log and LMDB have 32 bits for it, and LMDB adds a checksum."""
 
 CRC_BYTES = cython.declare(ssize, 4)
 HEAD_BYTES = cython.declare(ssize, 32)
 ENTRY_BYTES = cython.declare(ssize, 6)
 _KEY_BYTES_MAX = cython.declare(ssize, KEY_BYTES_MAX)  # other modules cannot import an integer of C
+_VALUE_BYTES_MAX = cython.declare(ssize, VALUE_BYTES_MAX)
 
 
 @cython.ccall
@@ -33,11 +36,14 @@ def check_key(key: bytes) -> None:
 
 
 def write_batch_bytes(batch: WriteBatch) -> int:
-    """Return the size in bytes of a write batch's keys and values. Raises as `check_key`."""
+    """Return the size in bytes of a write batch's keys and values. Raises ValueError if one is out of bounds."""
     size_bytes: ssize = 0
     for key, value in batch.puts:
         check_key(key)
-        size_bytes += len(key) + len(value)
+        value_bytes: ssize = len(value)
+        if value_bytes > _VALUE_BYTES_MAX:
+            raise ValueError(f"the record {key!r} has {value_bytes} bytes; it must have at most {VALUE_BYTES_MAX}")
+        size_bytes += len(key) + value_bytes
     for key in batch.drops:
         check_key(key)
         size_bytes += len(key)

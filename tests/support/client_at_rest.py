@@ -9,16 +9,15 @@ from epaxos.client import Client
 
 def check_for(client: Client) -> Callable[[], None]:
     """Return a function that asserts that the client is at rest. It keeps no connection of the client alive."""
-    sessions = [each for name, each in vars(client).items() if name in ("_session", "_wide")]
-    kept = [(each._waiting, each._numbers) for each in sessions]
+    waiting = client._session._waiting
+    numbers = client._session._numbers
     reserved = client._route.tickets._reserved
     gap = 1 if client._fifo else 0  # the next command of a FIFO client settles the number of one without a reply
 
     def check() -> None:
         assert not reserved, "a reserved ticket keeps all later commands back"
-        for waiting, numbers in kept:
-            assert not waiting, "a caller that has left still waits for a number"
-            assert numbers.last - numbers.low_watermark <= gap, "an open number will fill the window of the session"
+        assert not waiting, "a caller that has left still waits for a number"
+        assert numbers.last - numbers.low_watermark <= gap, "an open number will fill the window of the session"
 
     return check
 

@@ -9,8 +9,20 @@ from collections.abc import Iterable
 
 from epaxos.command import READ, Command
 from epaxos.engine.sessions.stamps import Numbers, SessionId, Stamp, stamped, stamped_read
-from epaxos.machines.opaque import opaque_command
+from epaxos.machines.opaque import NO_QUERY, opaque_command, opaque_query
+from epaxos.node.calls.dispatcher import Dispatcher
 from epaxos.node.calls.session import Submitter
+from epaxos.packing import pack_commands
+
+
+def send_receipt(opener: Dispatcher, stamp: Stamp) -> None:
+    """Send a *receipt*: a numbered query that no machine sees, whose stamp raises the session's low watermark.
+
+    An idle caller sends one after a long result, which every replica would otherwise hold until its next command.
+    """
+    query = opaque_query(NO_QUERY, reads=[NO_QUERY])
+    receipt = stamped(query, stamp) if stamp.fifo else stamped_read(query, stamp)
+    opener.post_packed(pack_commands(opener.secret, [receipt]))
 
 
 class BareSession:
@@ -19,6 +31,8 @@ class BareSession:
     def __init__(self, dispatcher: Submitter, id_: SessionId, low_watermark: int = 0) -> None:
         self.id = id_
         self.numbers = Numbers(low_watermark)
+        self.owes_receipt = False
+        """True if a long result has arrived since the last receipt."""
         self._dispatcher = dispatcher
 
     async def propose(self, command: bytes, *, writes: Iterable[bytes], number: int) -> bytes:
