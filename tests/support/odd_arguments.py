@@ -8,6 +8,7 @@ prints all outcomes as JSON, so that a test can compare the compiled build with 
 import enum
 import io
 import json
+import re
 import sys
 from contextlib import AsyncExitStack, nullcontext
 from functools import partial
@@ -243,7 +244,7 @@ async def _outcome(call):
     """Describe the result of a call. An error that no user would expect of a wrong argument is raised."""
     try:
         with trio.move_on_after(PATIENCE_S):
-            return repr(await call())
+            return re.sub(r"0x\w+", "an address", repr(await call()))
     except epaxos.Unknown:
         raise
     except (TypeError, ValueError, OverflowError, epaxos.EpaxosError) as error:
