@@ -1,19 +1,16 @@
 """Decides which older calls of a replicated object take effect. `objects/releases/older.py` explains their marks."""
 
-import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
 import cbor2
 
-from epaxos.errors import Refused, Rejected
+from epaxos.errors import Refused
 from epaxos.machines.in_force import NOT_IN_FORCE
 
 OLDER_SWITCH: Final = b"\xffswitch"
 """Begins the command that changes the revisions in force."""
-FINISH_FIRST: Final = "Deploy an edited class only after `epaxos finish-upgrade`"
-HASHES: Final = re.compile(r"\+[^(]*")
 _TYPES_SINCE: Final = 10
 """Below this `Header.version`, the revision of a call lacks the hash of the class's types."""
 
@@ -48,22 +45,3 @@ class Revisions:
                 case [self.switches, dict(table)] if all(type(each) is str for each in (*table, *table.values())):
                     self.switches += 1
                     self.in_force = table
-
-    def completion(self, own: Mapping[str, str]) -> bytes:
-        """Return the switch that adds the methods which were never called, or nothing if there are none.
-
-        Revisions with the hash of a source, after a dot, are left to the last release, which cannot mix both kinds.
-        """
-        lacking = {name: mark.split()[0] for name, mark in own.items() if name not in self.in_force}
-        if not lacking or any("." in each for each in self.in_force.values()):
-            return b""
-        return OLDER_SWITCH + cbor2.dumps([self.switches, self.in_force | lacking])
-
-    def mark(self, name: str, own: Mapping[str, str]) -> str:
-        """Return the mark for a new call of a method. Raises Rejected."""
-        revision, _, rest = own[name].partition(" ")
-        if self.in_force.get(name) == "":
-            raise Rejected("busy", f"an earlier deploy of `{name}` is unfinished: run `epaxos finish-upgrade`")
-        if HASHES.sub("", self.in_force.get(name, "")) != revision:
-            raise Rejected("too_new", f"`{name}` is new, or has another version or other keys. {FINISH_FIRST}")
-        return f"{self.in_force[name]} {rest}"

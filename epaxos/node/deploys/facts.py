@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 import trio
 
-from epaxos.machines.in_force import RELEASES_SINCE
 from epaxos.machines.interface import DescribedMachine
 from epaxos.machines.release import Release, differences
 from epaxos.node.driver import Driver
@@ -62,7 +61,6 @@ class Facts(NamedTuple):
     name: str
     now_s: float
     incarnation: int
-    cluster_version: int
     others: tuple[Voter, ...]
     is_voter: bool
     asked: int
@@ -173,7 +171,7 @@ def lacks_holders(driver: Driver) -> bool:
     Say that of five voters one is dead, two only vote, and a fourth restarts with their release. The fifth voter's
     snapshot and one copy are no majority, so no voter could fetch it. So no call may follow the fourth's last snapshot.
     """
-    if driver.cluster_version < RELEASES_SINCE or not is_mixed(driver):
+    if not is_mixed(driver):
         return False
     roster = driver.membership.roster
     others = roster.others()
@@ -208,7 +206,6 @@ def facts_of(driver: Driver) -> Facts:
         name=driver.name,
         now_s=trio.current_time(),
         incarnation=driver.incarnation,
-        cluster_version=driver.cluster_version,
         others=other_voters(driver),
         is_voter=driver.membership.is_voter,
         asked=_asked(driver),

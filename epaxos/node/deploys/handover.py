@@ -11,7 +11,7 @@ from epaxos.engine.snapshot.backups import Unpin
 from epaxos.engine.submission import FetchFrom, UnthrottleSnapshot
 from epaxos.errors import Refused, Rejected, Unknown
 from epaxos.ids import PeerId
-from epaxos.machines.in_force import RELEASES_SINCE, InForce, ReleasedMachine
+from epaxos.machines.in_force import InForce, ReleasedMachine
 from epaxos.node.deploys import switch
 from epaxos.node.deploys.facts import Facts, facts_of, lacks_holders
 from epaxos.node.deploys.forwarding import Forwarder
@@ -88,15 +88,14 @@ class Handover:
         if self._stopping.locked():
             self._unpin_absent(driver)
         in_force = driver.machine.in_force if isinstance(driver.machine, ReleasedMachine) else None
-        is_ruled = facts.is_voter and facts.cluster_version >= RELEASES_SINCE
-        may_switch = is_ruled and facts.has_state and not is_closing(driver)
+        may_switch = facts.is_voter and facts.has_state and not is_closing(driver)
         due = self._switch.due(facts, in_force) if in_force and may_switch else switch.Due()
         effects = self._deploy.step(facts, due)
         if facts.has_state:  # otherwise it announces the snapshot that it is to fetch
             driver.announce(awaited_checkpoint=self._deploy.announced(facts))
-        takes_calls = is_ruled and facts.has_state and (in_force is None or in_force.is_own)
+        takes_calls = facts.is_voter and facts.has_state and (in_force is None or in_force.is_own)
         driver.announce(may_call=takes_calls and not self._deploy.is_quiet)
-        if in_force and is_ruled:
+        if in_force and facts.is_voter:
             self._tell(facts, in_force)
         if effects.unthrottles:
             driver.post(UnthrottleSnapshot(driver.now_us() + UNTHROTTLED_US))
@@ -205,8 +204,7 @@ class Handover:
 
     def _is_helped(self, facts: Facts) -> bool:
         """True if this read replica needs a checkpoint, and the voters will propose one for it. See `Facts.asked`."""
-        is_own = not isinstance(self._driver.machine, ReleasedMachine)
-        return is_own and facts.cluster_version >= RELEASES_SINCE and not facts.is_on_disk
+        return not isinstance(self._driver.machine, ReleasedMachine) and not facts.is_on_disk
 
     async def _await_stopped(self) -> None:
         self._wake()

@@ -19,7 +19,6 @@ from epaxos.engine.epochs.lease_table import shortest_lease_us
 from epaxos.engine.preflight import WAIT_S, FailedPrecondition, needed
 from epaxos.engine.submission import Change, PatientWaiter, Waiter
 from epaxos.errors import TRANSIENT, ConfigError, EpaxosError, Rejected, Unknown
-from epaxos.machines.in_force import RELEASES_SINCE
 from epaxos.machines.release import differences
 from epaxos.net.endpoint import DRAIN_MAX_S
 from epaxos.node.membership.change import UNDECIDED, ChangeRequest
@@ -454,8 +453,7 @@ class ChangeRunner:
             advice = "restart it without --read-replica and without `read_replica` in its table"
             advice += "" if is_store else ". Let its program pass `join=True` in place of `read_replica=True`"
             raise ConfigError(f"{name} is a read replica: {advice}, and it can be promoted")
-        parts = differences(self._roster.me.report.release, found[0].report.release)
-        if parts and self._membership.rollback_check.version.number >= RELEASES_SINCE:
+        if parts := differences(self._roster.me.report.release, found[0].report.release):
             advice = f"Start it with the release of {self._roster.me.name}, and deploy before or after the change"
             raise ConfigError(f"{name} could not run the calls of the voters: it differs in {parts}. {advice}")
         job.met.add(name)

@@ -5,7 +5,7 @@ import functools
 import types
 import typing
 from annotationlib import Format
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -186,12 +186,6 @@ def dropped_field(schema: Schema, arguments: Any) -> str:
         if (record := returned.get((plain.tag, name))) and (lacked := _lacked_fields(schema, plain, *record)):
             return f"{name}.{min(lacked)}"
     return ""
-
-
-def newer_type(schema: Schema, calls: Iterable[bytes]) -> str:
-    """Return the name of a type in some encoded calls that `Codec.older` lacks, or an empty text."""
-    known = schema.codec.older.tables.named
-    return next((name for name, plain in _tagged([*map(cbor2.loads, calls)]) if (plain.tag, name) not in known), "")
 
 
 def _tagged(arguments: Any) -> Iterator[tuple[str, cbor2.CBORTag]]:

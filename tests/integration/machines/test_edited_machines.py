@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import epaxos
-from epaxos.engine.apply.releases import RECORDED_SINCE, RELEASES, RUNS_MAX
+from epaxos.engine.apply.releases import RELEASES, RUNS_MAX
 from epaxos.engine.snapshot.fetch import Transfer
 from epaxos.engine.snapshot.merger import Merger
 from epaxos.messages import FetchAny
@@ -171,22 +171,6 @@ async def test_crash_and_edit_cost_one_fetch_while_the_peers_write_on(autojump_c
         assert not await start(cluster, Tidied, "IR") and await paid(cluster, "IR")
         assert len(cluster.events("IR", "other_code")) == 1
         nursery.cancel_scope.cancel()
-
-
-async def test_directory_that_the_last_release_can_open_has_no_record(autojump_clock, cluster_text, monkeypatch):
-    """That release would not renew it, so it would refuse the code that has run the log since."""
-    for module in "node.assembly", "testing.virtual.disk":
-        monkeypatch.setattr(f"epaxos.{module}.SCHEMA_VERSION", RECORDED_SINCE - 1)
-    async with running(small(cluster_text(1)), Bank) as cluster:
-        monkeypatch.undo()
-        await pay(cluster, "a")
-        await crash(cluster)
-        assert not await start(cluster, Tidied, "CA")
-        assert cluster.replicas["CA"].finish_upgrade() == ""
-        await until(lambda: cluster.replicas["CA"].cluster_version == RECORDED_SINCE)
-        await pay(cluster, "b")
-        await kill(cluster)
-        assert "another release" in await start(cluster, Bank, "CA")
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
