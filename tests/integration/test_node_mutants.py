@@ -42,6 +42,12 @@ MUTANTS = {
         "spare_bytes // DISK_SHARE",
         "spare_bytes",
     ),
+    "long-results-fill-the-memory": (
+        "sessions/long_results eighth_of_the_memory",
+        "engine.sessions.session_table",
+        "memory_bytes // MEMORY_SHARE",
+        "memory_bytes",
+    ),
     "a-database-forgets-its-results": (
         "sessions/long_results through_a_restart",
         "engine.apply.applier",
@@ -66,6 +72,18 @@ MUTANTS = {
         "self._owed_receipts.add(session)",
         "pass",
     ),
+    "a-voter-without-a-state-keeps-its-receipt": (
+        "objects/shared_calls receipt_on",
+        "node.deploys.forwarding",
+        "if not self.only_votes:",
+        "if True:",
+    ),
+    "a-restore-expects-the-results-that-it-logs": (
+        "log/large_results another_log_bytes",
+        "engine.apply.applier",
+        "logged = logged_replies(replies, self._logged_bytes_max)",
+        "logged = self._batch_replies.get(self.sccs << SCC_BITS, ())",
+    ),
     "a-result-is-dropped-between-two-attempts": (
         "objects/shared_calls attempt_has_timed_out",
         "engine.sessions.session_table",
@@ -83,6 +101,12 @@ MUTANTS = {
         "engine.sessions.session_table",
         "if self.holds_long_results and",
         "if stamp.session.is_private and",
+    ),
+    "a-hung-leader-shuts-a-follower-out": (
+        "network/hung_leader restarted_follower and raft",
+        "node.health.readiness",
+        "self.own.submit_test()",
+        "pass",
     ),
     "shared-calls-outlive-their-callers": (
         "objects/shared_calls callers_have_left",

@@ -10,12 +10,11 @@ from collections.abc import Iterable
 from epaxos.command import READ, Command
 from epaxos.engine.sessions.stamps import Numbers, SessionId, Stamp, stamped, stamped_read
 from epaxos.machines.opaque import NO_QUERY, opaque_command, opaque_query
-from epaxos.node.calls.dispatcher import Dispatcher
-from epaxos.node.calls.session import Submitter
+from epaxos.node.calls.session import Opener, Submitter
 from epaxos.packing import pack_commands
 
 
-def send_receipt(opener: Dispatcher, stamp: Stamp) -> None:
+def send_receipt(opener: Opener, stamp: Stamp) -> None:
     """Send a *receipt*: a numbered query that no machine sees, whose stamp raises the session's low watermark.
 
     An idle caller sends one after a long result, which every replica would otherwise hold until its next command.

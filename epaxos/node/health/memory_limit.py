@@ -8,6 +8,7 @@ A replica with full memory stops the writes of all sites. So it first frees what
 cached scripts, and then closes the connections with the largest buffers, such as a subscriber that has stopped reading.
 """
 
+import sys
 import time
 from contextlib import suppress
 from typing import Final, Protocol as Interface
@@ -96,6 +97,14 @@ class MemoryLimit:
         self.limit_bytes = self.announced_bytes = 0
         self._is_on = self._has_default or setting_bytes > 0
         self._measure_s = self._limits_s = self._survey_s = 0.0
+
+    def total_bytes(self) -> int:
+        """Return the memory that the process may use, by its setting and by the system."""
+        try:
+            allowed_bytes, _ = heap.allowed(heap.sizes())
+        except OSError:  # only Linux says
+            allowed_bytes = sys.maxsize
+        return min(allowed_bytes, self._setting_bytes or allowed_bytes)
 
     def want(self, size_bytes: int) -> None:
         """Make the next `look` measure, and trim the heap unless `size_bytes` are free. See `Turn.wanted_bytes`."""

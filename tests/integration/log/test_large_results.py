@@ -1,5 +1,6 @@
 """Results count wherever commands do: every entry keeps its own, and they overrun no disk."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest import mock
 
@@ -56,6 +57,35 @@ async def test_result_that_the_log_lacks_raises_and_small_ones_stay(autojump_clo
     with pytest.raises(epaxos.Unknown, match=f"entry {lacking.id} has taken effect"):
         _ = lacking.result
     assert lacking.id in repr(lacking)
+
+
+@pytest.mark.parametrize(
+    ("log_bytes", "count", "is_whole"), [(8 * MIB, 8, True), (8 * MIB, 9, False), (7 * MIB, 2, False)]
+)
+async def test_large_log_takes_eight_times_the_results_of_a_batch(autojump_clock, log_bytes, count, is_whole):
+    with internal_limits(logged_reply_bytes=MIB):
+        async with open_test_cluster(Padder, sites=["CA"], limits={"log_bytes": log_bytes}) as cluster:
+            ca = cluster.replicas["CA"]
+            await ca.propose_many(asking([MIB] * count))
+            entries = [each async for each in ca.log(follow=False)]
+    with nullcontext() if is_whole else pytest.raises(epaxos.Unknown):
+        assert [len(each.result) for each in entries] == [MIB] * count
+
+
+@pytest.mark.parametrize(("source", "target"), [(MIB, "all"), ("all", MIB)])
+async def test_backup_with_large_results_restores_with_another_log_bytes(make_config, tmp_path, source, target):
+    def retaining(log_bytes):
+        return replace(config, limits=replace(config.limits, log_bytes=log_bytes))
+
+    config = make_config(1)
+    with internal_limits(logged_reply_bytes=300 * KIB):
+        async with epaxos.open_replica(retaining(source), "CA", Padder, data=tmp_path / "old") as ca:
+            await ca.propose_many(asking([3, 200 * KIB, 200 * KIB]))
+            await ca.backup(tmp_path / "backup")
+        restored = epaxos.restore(tmp_path / "backup", retaining(target), "CA", data=tmp_path / "new")
+        config = replace(config, cluster_id=restored["cluster_id"])
+        async with epaxos.open_replica(retaining(target), "CA", Padder, data=tmp_path / "new") as ca:
+            assert await ca.propose(b"1", writes=[b"k"], retry_s=60) == b"\0"
 
 
 async def test_admission_cuts_batches_by_the_size_of_recent_results(autojump_clock):

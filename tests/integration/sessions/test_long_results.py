@@ -1,12 +1,14 @@
 """Results above `RESULT_BYTES`: a retry gets them, a receipt frees them, and those of dead callers give way."""
 
 import random
+from dataclasses import replace
 
 import pytest
 import trio
 
 import epaxos
 from epaxos.engine.sessions.stamps import RESULT_BYTES
+from epaxos.node.health import heap
 from epaxos.testing import cluster as open_test_cluster
 from tests.support.cluster import running
 from tests.support.internal_limits import internal_limits
@@ -82,6 +84,22 @@ async def test_receipt_shares_its_number_with_no_command_through_outages(autojum
                 await trio.sleep(pause_s)
                 await sites.heal()
         assert await sites.replicas["VA"].read(lambda printer: printer.count, retry_s=60) == 12 * 4
+
+
+@pytest.mark.parametrize("bound", ["the host", "limits.memory_bytes"])
+async def test_long_results_of_dead_callers_take_an_eighth_of_the_memory(
+    autojump_clock, make_config, monkeypatch, bound
+):
+    memory_bytes = 8 * 3 * LONG_BYTES
+    config = make_config(1)
+    monkeypatch.setattr(heap, "sizes", lambda: heap.Sizes(0, 0, 0))
+    if bound == "the host":
+        monkeypatch.setattr(heap, "allowed", lambda now: (memory_bytes, "the machine"))
+    else:
+        config = replace(config, limits=replace(config.limits, memory_bytes=memory_bytes))
+    async with running(config, Printer) as cluster:
+        await abandon(cluster.replicas["CA"], 5)
+        assert long_results(cluster.replicas["CA"]) == 3
 
 
 async def test_long_results_of_dead_callers_take_an_eighth_of_the_spare_disk(autojump_clock, make_config, monkeypatch):
