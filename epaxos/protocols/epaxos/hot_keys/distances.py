@@ -84,13 +84,28 @@ class Distances:
         """True if uncontended batches are clearly slower under `fixed` than under `other`."""
         return self.cost_us(fixed, 0) > self.cost_us(other, 0) + HARM_US
 
-    def best(self, eligible: Iterable[ReplicaId], share: float) -> int:
+    def best(self, eligible: Sequence[ReplicaId], share: float) -> int:
         """Return the fixed quorum of these replicas that has the least `cost_us`.
 
-        All sites count alike, so that the quorum does not follow the clients about.
+        All sites count alike, so that the quorum does not follow the clients about. Thirteen voters have 1,716
+        majorities, and working them all out would stall the replica. So most are ruled out by a lower bound.
         """
         choices = map(sum, combinations([1 << site for site in eligible], self._sizes.slow))
-        return min((0, *choices), key=lambda fixed: self.cost_us(fixed, share))
+        bounds_us = map(sum, zip(*(self._bounds_us(site, eligible, share) for site in self._rtt_us), strict=True))
+        least_us, best = self.cost_us(0, share), 0
+        for bound_us, fixed in sorted(zip(bounds_us, choices, strict=True)):
+            if bound_us > least_us:
+                break
+            least_us, best = min((least_us, best), (self.cost_us(fixed, share), fixed))
+        return best
+
+    def _bounds_us(self, site: ReplicaId, eligible: Sequence[ReplicaId], share: float) -> Iterable[float]:
+        """Return a lower bound of one site's mean latency under each majority. It depends on the farthest member."""
+        row = [self._rtt_us[site][each] for each in eligible]
+        lower_us = {us: min(us, self._ascending_us[site][self._sizes.fast - 1]) for us in row}
+        is_near = self._ascending_us[site][self._sizes.slow - 1] < NEAR_US
+        bounds_us = lower_us if is_near else {us: (1 - share) * lower_us[us] + share * us for us in row}
+        return map(bounds_us.__getitem__, map(max, combinations(row, self._sizes.slow)))
 
     def is_worthwhile(self, present: int, other: int, share: float, busy: Collection[ReplicaId]) -> bool:
         """True if `other` clearly speeds up one kind of batch, and does not slow the `busy` sites on the whole."""
