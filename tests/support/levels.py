@@ -122,7 +122,9 @@ CHANGE: Final = Level(
         "lint": "make lint",
         "work": "python -m tests.benchmarks.work.count",
         "seeds": "epaxos sim --seeds 51..70",  # `make test` runs the first 50
-        "operations": operations(keys="1..2", embedded="1..8", first_starts="1..4", bootstraps="1..3", store="1..7"),
+        "operations": operations(
+            keys="1..2", embedded="1..8", first_starts="1..4", bootstraps="1..3", store="1..7", contention="1..1"
+        ),
     },
     skips={
         **NEWER_PYTHON,
@@ -143,7 +145,12 @@ RELEASE: Final = Level(
         "reach": f"{SEARCH} reach && {SEARCH} bounds",
         "loads": each_load("41..80"),
         "operations": operations(
-            keys="3..20", embedded="9..200", first_starts="5..60", bootstraps="4..40", store="8..150"
+            keys="3..20",
+            embedded="9..200",
+            first_starts="5..60",
+            bootstraps="4..40",
+            store="8..150",
+            contention="2..30",
         ),
         "space": f"{SEARCH} space 1..200",
         "memory": f"{SEARCH} memory 1..300",
@@ -186,7 +193,12 @@ NIGHT: Final = Level(
         "seeds": f"epaxos sim --seeds {fresh(2_000)}",
         "loads": each_load(fresh(200)),
         "operations": operations(
-            keys=fresh(100), embedded=fresh(1_000), first_starts=fresh(500), bootstraps=fresh(300), store=fresh(1_000)
+            keys=fresh(100),
+            embedded=fresh(1_000),
+            first_starts=fresh(500),
+            bootstraps=fresh(300),
+            store=fresh(1_000),
+            contention=fresh(100),
         ),
         "space": f"{SEARCH} space {fresh(200)}",
         "memory": f"{SEARCH} memory {fresh(300)}",

@@ -20,13 +20,14 @@ run, with their sockets and clocks replaced from outside: arguments for those wo
 | `bootstraps/` | the loads `first_starts` and `bootstraps`: new clusters, late sites and empty directories |
 | `older` | the bootstrap of an older release, which a majority may do |
 | `store/` | the fourth load: clients of the store, under faults that overlap |
+| `contention` | the load of that name: a hot key that comes and goes, during restarts and changes of members |
 | `first_write` | the check of the first write after each start of an embedded replica |
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |
 
-Each seed of `python -m tests.search operations` runs the loads `keys`, `embedded`, `first_starts`, `bootstraps` and
-`store`. `first_starts` takes a new cluster without `cluster_id` through crashes, wrong files and emptied directories.
-`bootstraps` takes such a cluster of an older release through late starts and unmounted volumes. The rest of this text
-describes `keys`.
+Each seed of `python -m tests.search operations` runs the loads `keys`, `embedded`, `first_starts`, `bootstraps`,
+`store` and `contention`. `first_starts` takes a new cluster without `cluster_id` through crashes, wrong files and
+emptied directories. `bootstraps` takes such a cluster of an older release through late starts and unmounted volumes.
+The rest of this text describes `keys`.
 
 A seed draws:
 

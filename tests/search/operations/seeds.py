@@ -18,6 +18,7 @@ from tests.search.operations import (
     aftermath,
     backups,
     changes,
+    contention,
     divergence,
     faults,
     findings,
@@ -235,5 +236,6 @@ LOADS: Final[dict[str, tuple[Callable[..., World], Callable[[Any, Result], Await
     "first_starts": (Sites, lambda sites, result: play_first_starts(sites, result.steps)),
     "bootstraps": (Sites, lambda sites, result: play_bootstraps(sites, result.steps)),
     "store": (store_sites.Sites, lambda sites, result: play_store(sites, result.steps)),
+    "contention": (contention.Regions, lambda world, result: contention.play(world, result.steps)),
 }
 """The world of each load, and the function that plays a seed in it."""
