@@ -5,7 +5,7 @@ The simulator has no memory to run out of, so these rules have direct tests. `te
 
 from typing import Final
 
-from epaxos.command import TRIES_SINCE
+from epaxos.command import LAST_VERSION, TRIES_SINCE
 from epaxos.kv.machine import PyKv
 from tests.integration.operation import test_memory_limit as limit_tests
 from tests.mutants.by_seeds import Mutant
@@ -20,6 +20,7 @@ _ROWS: Final = {
     "peers-do-not-count": (
         (_MEMORY + "gauge", "min(least_bytes, max(0, peer_bytes - lost_bytes))", "least_bytes"),
         engine.test_admission_judges_by_the_poorest_voter,
+        LAST_VERSION,
     ),
     "peers-lose-nothing": (
         (_MEMORY + "gauge", "peer_bytes - lost_bytes", "peer_bytes"),
@@ -53,13 +54,50 @@ _ROWS: Final = {
         *(PyKv, "zadd k"),
     ),
     "no-room-for-other-voters": (
-        (_MEMORY + "headroom", "self._unseen_bytes(slice_, added_bytes)", "0"),
+        (_MEMORY + "headroom", "room_bytes // self._large_writes", "room_bytes"),
         engine.test_admission_judges_by_the_poorest_voter,
+        LAST_VERSION,
     ),
     "one-unseen-write-of-each-voter": (
-        (_MEMORY + "headroom", "2 * (self.voters - 1) * added_bytes", "(self.voters - 1) * added_bytes"),
+        (_MEMORY + "headroom", "2 * self.voters - 1", "self.voters"),
         engine.test_admission_leaves_room_for_two_unseen_writes_of_each_other_voter,
-        *(4, False),
+        *(4, False, TRIES_SINCE),
+    ),
+    "version-13-is-unprotected": (
+        (_MEMORY + "headroom", "if not self.is_counted and (verdict", "if False and (verdict"),
+        engine.test_admission_judges_by_the_poorest_voter,
+        TRIES_SINCE,
+    ),
+    "an-estimate-refuses": (
+        (_MEMORY + "headroom", "if not self.is_counted and (verdict", "if (verdict"),
+        engine.test_a_wrong_estimate_refuses_nothing,
+    ),
+    "uncounted-copies-join-their-source": (
+        (_MEMORY + "headroom", "self._creating.add(slice_.connection_id)", "pass"),
+        engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,
+        TRIES_SINCE,
+    ),
+    "copies-keep-all": (
+        ("kv.keyspace.budget", "self.keep(content_bytes + overhead_bytes)", "pass"),
+        engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,
+        LAST_VERSION,
+    ),
+    "plain-batches-have-no-room": (
+        (_MEMORY + "headroom", "elif self.share_bytes and context.version >= ROOM_SINCE:", "elif False:"),
+        engine.test_a_wrong_estimate_refuses_nothing,
+    ),
+    "each-unlogged-read-has-the-room": (
+        ("engine.runner", "self._admission.headroom.narrow(proposed)", "pass"),
+        engine.test_the_unlogged_reads_of_one_turn_share_the_room_after_a_race,
+    ),
+    "a-first-try-ignores-the-estimate": (
+        (_MEMORY + "headroom", " + min(estimated_bytes, self.share_bytes)", ""),
+        engine.test_a_first_try_may_keep_its_estimate,
+    ),
+    "a-journal-is-free": (
+        ("kv.commands.transactions", "run.memory = budget.free_bytes", "pass"),
+        transactions.test_the_journal_of_a_flush_counts_against_the_room,
+        PyKv,
     ),
     "small-writes-are-free": (
         (_MEMORY + "headroom", " - self._in_flight.small_bytes", ""),
@@ -82,11 +120,6 @@ _ROWS: Final = {
         (_MEMORY + "headroom", "if self.lacks_room(slice_):", "if False:"),
         engine.test_the_small_parts_of_one_pipeline_fit_in_the_same_room,
     ),
-    "new-elements-are-feared": (
-        (_MEMORY + "headroom", "not self.memory_use.may_need_more(slice_.packed)", "False"),
-        engine.test_a_pipeline_waits_for_its_large_write_only_if_it_may_need_as_much,
-        *("hset k{} field value", 0),
-    ),
     "queued-writes-pass-the-limit": (
         (_MEMORY + "headroom", "return self._reject(slice_, refusal, mask)", "return None"),
         engine.test_small_writes_that_wait_are_refused_once_a_replica_is_full,
@@ -94,6 +127,7 @@ _ROWS: Final = {
     "refused-by-an-old-number": (
         (_MEMORY + "headroom", "slice_.order > self._measured_order", "False"),
         engine.test_a_command_is_refused_only_by_a_measurement_that_follows_it,
+        TRIES_SINCE,
     ),
     "local-reads-each-fit": (
         (_MEMORY + "headroom", "self.gauge.take(added_bytes)", "pass"),
@@ -101,9 +135,28 @@ _ROWS: Final = {
     ),
     # -- scripts
     "no-allowance": (
-        (_MEMORY + "headroom", "return batch.allowing(allowance)", "return batch"),
-        engine.test_at_version_12_one_batch_of_scripts_carries_the_room_of_the_poorest_voter,
-        *(100 * _MIB, 64 * _MIB),
+        (_MEMORY + "headroom", "if self.has_bounded and any(", "if False and any("),
+        engine.test_every_batch_carries_the_room_of_the_poorest_voter,
+        *(100 * _MIB, 80 * _MIB),
+    ),
+    "scripts-fill-a-full-memory": (
+        (_MEMORY + "headroom", "MEMORY_FULL * (self.refusal is not None)", "0"),
+        engine.test_a_full_store_runs_a_script_and_undoes_it_if_it_has_grown,
+        *(engine.fill_memory, b"-OOM ", True),
+    ),
+    "scripts-fill-a-full-disk": (
+        (_MEMORY + "headroom", "DISK_FULL * self.is_disk_full()", "0"),
+        engine.test_a_full_store_runs_a_script_and_undoes_it_if_it_has_grown,
+        *(engine.fill_disk, b"-MISCONF ", False),
+    ),
+    "scripts-fill-a-store-of-version-13": (
+        (_MEMORY + "pressure", " and self._headroom.is_counted", ""),
+        engine.test_a_full_store_refuses_each_writing_script_at_version_13,
+        engine.fill_memory,
+    ),
+    "scripts-take-the-space-of-deletes": (
+        (_MEMORY + "pressure", "Demand.SCRIPT if", "Demand.DELETE if"),
+        engine.test_scripts_leave_the_last_space_of_a_disk_to_deletes,
     ),
     "endless-first-tries": (
         (_MEMORY + "headroom", "sum(self._reserved.values()) >=", "0 >="),
@@ -111,7 +164,7 @@ _ROWS: Final = {
         81,
     ),
     "one-script-takes-all-room": (
-        (_MEMORY + "headroom", "Allowance.within(room_bytes // 2,", "Allowance.within(room_bytes,"),
+        ("command", "self.room_bytes // 2", "self.room_bytes"),
         engine.test_the_allowances_of_all_voters_fit_together,
         321,
     ),
@@ -138,11 +191,11 @@ _ROWS: Final = {
         *(5, 4),
     ),
     "a-decided-first-try-is-safe": (
-        (_BATCHING + "connection_order", " or proposed.batch.allowance or", " or"),
+        (_BATCHING + "connection_order", " or proposed.batch.may_postpone or", " or"),
         engine.test_a_write_waits_for_a_decided_batch_that_may_postpone_its_predecessor,
     ),
     "a-read-holds-the-memory-of-a-retry": (
-        (_BATCHING + "connection_order", "kind & READS and proposed.batch.allowance", "False"),
+        (_BATCHING + "connection_order", "kind & READS and proposed.batch.may_postpone", "False"),
         engine.test_later_reads_do_not_take_the_memory_for_which_postponed_commands_wait,
     ),
     "a-write-overtakes-a-reading-script": (
@@ -175,9 +228,9 @@ _ROWS: Final = {
         PyKv,
     ),
     "copies-after-a-script-are-free": (
-        ("kv.keyspace.budget", "sums.kept_bytes += size", "pass"),
+        ("kv.keyspace.budget", "self._share_with_scripts(content_bytes + overhead_bytes)", "pass"),
         kv.test_copies_after_a_script_share_its_allowance,
-        PyKv,
+        *(PyKv, TRIES_SINCE),
     ),
     "unbounded-tables": (
         ("kv.lua.run", "self.memory -= ENTRY_BYTES * objects", "pass"),

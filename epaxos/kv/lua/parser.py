@@ -41,6 +41,7 @@ from epaxos.kv.lua.syntax import (
 
 MAX_DEPTH: Final = 200
 """The deepest nesting of blocks and expressions. A long chain of operators is nested, too."""
+TOO_DEEP: Final = b"chunk has too many syntax levels"
 
 _PRIORITIES: Final = {
     "or": (1, 1),
@@ -134,7 +135,7 @@ class _Parser:
     def _deeper(self, levels: int = 1) -> None:
         self._depth += levels
         if self._depth > MAX_DEPTH:
-            raise Malformed(self._now.line, b"chunk has too many syntax levels")
+            raise Malformed(self._now.line, TOO_DEEP)
         self._body.depth = max(self._body.depth, self._depth - self._outside)
 
     # -- variables

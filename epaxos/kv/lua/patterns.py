@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from epaxos.kv.lua.run import Exhausted, LuaError, Run, Value
+from epaxos.kv.lua.run import Exhausted, FixedBound, LuaError, Run, Value
 
 MAX_CAPTURES: Final = 32
 MAX_DEPTH: Final = 200
@@ -72,7 +72,14 @@ def read(run: Run, text: bytes) -> Pattern:
     """Return a pattern. Raises LuaError if it is malformed."""
     run.work(1 + len(text))
     run.surcharge(8 + 2 * len(text))
-    return _kept(text) if len(text) <= _KEPT_BYTES else _read(text)
+    pattern = _kept(text) if len(text) <= _KEPT_BYTES else _read(text)
+    if len(text) > MAX_DEPTH and _depth(pattern) > MAX_DEPTH:
+        raise FixedBound("a pattern is too complex") if run.stops_at_bounds else LuaError(b"pattern too complex")
+    return pattern
+
+
+def _depth(pattern: Pattern) -> int:
+    return pattern.captures + sum(item.kind in _REPEATS.values() for item in pattern.items)
 
 
 def _read(text: bytes) -> Pattern:
@@ -84,8 +91,6 @@ def _read(text: bytes) -> Pattern:
         at = reader.item(at)
     if reader.opened:
         raise LuaError(b"unfinished capture")
-    if reader.captures + sum(item.kind in _REPEATS.values() for item in reader.items) > MAX_DEPTH:
-        raise LuaError(b"pattern too complex")
     return Pattern(reader.items, anchored, reader.captures)
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from epaxos.kv import replies
 from epaxos.kv.lua.numbers import to_int
-from epaxos.kv.lua.run import ENTRY_OBJECTS, TABLE_OBJECTS, LuaError, Run, Value
+from epaxos.kv.lua.run import ENTRY_OBJECTS, TABLE_OBJECTS, FixedBound, LuaError, Run, Value
 from epaxos.kv.lua.values import Table, table_of, to_string
 
 MAX_DEPTH: Final = 128
@@ -152,6 +152,8 @@ class Replier:
 
     def _add(self, table: Table, depth: int) -> None:
         if depth > MAX_DEPTH:
+            if self._run.stops_at_bounds:
+                raise FixedBound("its reply is nested too deeply")
             raise LuaError(fault(self._run, b"ERR reached lua stack limit"), 0)
         self._run.work(1 + len(table.array))
         head, elements = self._open(table)

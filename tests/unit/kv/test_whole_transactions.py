@@ -6,7 +6,7 @@ from random import Random
 import hiredis
 import pytest
 
-from epaxos.command import ALLOWANCE_SINCE, Entry, whole
+from epaxos.command import ALLOWANCE_SINCE, Allowance, Entry, whole
 from epaxos.kv.commands.operations import pack_args
 from epaxos.kv.keyspace.channels import CHANNEL
 from epaxos.kv.keyspace.codes import Op
@@ -16,7 +16,7 @@ from epaxos.kv.parse.items import Blocking
 from epaxos.kv.scripting.calls import sha1
 from tests.e2e.redis_corpus import conversations
 from tests.support.kv import LIMITS, both, command
-from tests.support.kv_allowed import AMPLE, FIRST_TRY, MIB, WATCHER, batch, count_down, packed, run, transaction
+from tests.support.kv_allowed import AMPLE, FIRST_TRY, MIB, WATCHER, batch, count_down, run, transaction
 from tests.support.kv_scripts import evaluated
 from tests.support.kv_types import random_commands
 
@@ -258,14 +258,16 @@ def test_edits_of_strings_are_undone(machine, size_bytes):
 
 
 @both
-def test_admission_counts_the_journal_of_a_flush(machine):
+def test_the_journal_of_a_flush_counts_against_the_room(machine):
     run(kv := machine(), "mset " + " ".join(map(str, range(20_000))))
-    assert kv.growth(packed(transaction("flushall", "set k 1"))) < 1_000
     recorded = transaction("flushall", "get k")
-    estimate_bytes = kv.growth(packed(recorded))
+    assert run(kv, recorded, allowance=Allowance(3 * MIB))[0].startswith(b"-OOM") and len(kv) == 10_000
     tracemalloc.start()
     try:
-        run(kv, recorded)
-        assert 0.5 < tracemalloc.get_traced_memory()[1] / estimate_bytes < 1.25
+        assert run(kv, recorded, allowance=Allowance(4 * MIB)) == [b"*2\r\n+OK\r\n$-1\r\n"]
+        assert 2 * MIB < tracemalloc.get_traced_memory()[1] < 5 * MIB
     finally:
         tracemalloc.stop()
+    run(kv, "mset " + " ".join(map(str, range(20_000))))
+    run(kv, transaction("flushall", "set k 1"), allowance=Allowance(MIB))
+    assert len(kv) == 1, "without a later command that may reach a limit, it needs no journal"

@@ -5,9 +5,8 @@ short of memory, and A went on accepting writes. C would have to apply them, and
 replica judges by the *poorest* linked voter: the one with the least free memory. Each use of memory has one rule:
 
     the use                   the rule
-    the state                 while any voter is at its limit, only reads, deletes and the entries of sessions go on
-    commands in flight        admission paces and refuses them by their estimates (`memory/headroom.py`)
-    scripts                   their batch carries an `Allowance`, which admission reserves
+    the state                 while any voter is at its limit, only commands that do not make it grow take effect
+    commands in flight        estimates pace them, and they count against their batch's room (`memory/headroom.py`)
     copies for a snapshot     the snapshot gives way, and the replica counts as full until a later one is written
     the protocol's keys       they ask for a checkpoint. If they grow on, writes and logged reads stop, then deletes
 
@@ -23,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import Final
 
-from epaxos.command import READ, SESSION_OPEN_OP, WHOLE, Command, Entry
+from epaxos.command import READ, SESSION_OPEN_OP, WHOLE, Command
 from epaxos.engine.alarms import Sleeper
 from epaxos.engine.batching.memory.gauge import FreeMemory
 from epaxos.engine.batching.memory.headroom import Headroom
@@ -66,6 +65,8 @@ class Demand(Enum):
     """A logged read of named keys."""
     SCAN = auto()
     """A logged read of the whole state, by which an operator finds the keys to delete."""
+    SCRIPT = auto()
+    """A script, which is undone if it makes the state grow. It is logged even then, so it is refused before deletes."""
     DELETE = auto()
     """A command that does not make the state grow."""
     CLEAR = auto()
@@ -94,6 +95,7 @@ class MemoryPressure(Sleeper):
         self._now_us = now_us
         self._memory_use = headroom.memory_use = machine.memory_use
         self._harmless = {*machine.ops.freeing, *range(SESSION_OPEN_OP, 256)}
+        self._scripts = machine.ops.scripts
         self._advice: dict[PeerId, str] = {}
         self._limit_bytes = 0
         self._settled_us = -NEVER
@@ -176,26 +178,33 @@ class MemoryPressure(Sleeper):
         is_whole = any(entry.flags & WHOLE for entry in command)
         if all(entry.flags & READ for entry in command):
             return Demand.SCAN if is_whole else Demand.READ
-        if not all(map(self._goes_on, command)):
-            return Demand.WRITE
+        growing = self._growing(command)
+        if growing:
+            return Demand.SCRIPT if self._undoes(growing) else Demand.WRITE
         ops = [entry.op for entry in command if entry.op < SESSION_OPEN_OP]
         is_bare = len(ops) == 1 and ops[0] in self._harmless  # neither a transaction nor a script
         return Demand.CLEAR if is_whole and is_bare else Demand.DELETE
 
     def takes(self, demand: Demand) -> bool:
         """True if the memory of all voters can afford such a command."""
-        if demand is Demand.READ:
+        if demand in (Demand.READ, Demand.SCRIPT):
             return not self._has_too_many_keys
         if demand is Demand.DELETE:  # deletes are refused last: only they may make a snapshot fit the disk
             return not self._has_too_many_keys or self._keys_bytes <= self._gauge.reported_bytes
         return demand is not Demand.WRITE or self.refusal is None
 
     def passes(self, packed: bytes) -> bytes:
-        """Return a byte for each command: 1 if it does not make the state grow."""
-        return bytes(all(map(self._goes_on, command)) for command in unpack_commands(packed))
+        """Return a byte for each command: 1 if it does not make the state grow while a replica is full."""
+        growing = map(self._growing, unpack_commands(packed))
+        return bytes(not ops or self._undoes(ops) for ops in growing)
 
-    def _goes_on(self, entry: Entry) -> bool:
-        return bool(entry.flags & READ) or entry.op in self._harmless or self._memory_use.is_harmless(entry)
+    def _growing(self, command: Command) -> set[int]:
+        """Return the operations of a command that may make the state grow."""
+        return {self._memory_use.runs_as(entry) for entry in command if not entry.flags & READ} - self._harmless
+
+    def _undoes(self, growing: set[int]) -> bool:
+        """True if all these operations are scripts, and their batch can say that the store is full."""
+        return growing.issubset(self._scripts) and self._headroom.is_counted
 
     # -- snapshots
 
