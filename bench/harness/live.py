@@ -15,6 +15,7 @@ from epaxos.client import Client
 from epaxos.client.access import Login, context_of_key
 from epaxos.net.encrypted import is_of_a_replica, members_in
 from epaxos.node.config import Config
+from epaxos.node.security import password_tls
 from epaxos.node.security.certificates import client_context
 from epaxos.node.security.handshake import PEER_KEY_NAME, Unnamed
 from epaxos.runtime.nursery import bare_nursery
@@ -55,6 +56,8 @@ class LiveReplica:
                 if not (context.check_hostname or members_in(certificate, self._config.cluster)):
                     kind = ConnectionError if is_of_a_replica(certificate) else Unnamed
                     raise kind(f"the certificate names no replica of cluster {self._config.cluster}")
+            elif (of_password := self._login.tls_context(self._address)) is not None:
+                connection = of_password.wrap_socket(connection, server_hostname=password_tls.SERVER_NAME)
             if greeting := self._login.greeting():
                 connection.sendall(greeting)
                 with connection.makefile("rb") as replies:

@@ -22,6 +22,7 @@ import redis
 import trio
 
 import epaxos
+from epaxos.bench.harness.live import LiveReplica
 from epaxos.bench.harness.ports import free_ports
 from epaxos.cli import config_new
 from epaxos.client.link import encode
@@ -228,9 +229,20 @@ def by_client(config: Config) -> None:
         assert {kv.get("card") for _ in range(100)} == {DATA.encode()}  # so many reads open a second connection
 
 
+def as_another_host(config: Config) -> Address:
+    """Return the client address in a spelling that a client does not take for the loopback."""
+    return Address("127.1", config.replica("CA").client.port)
+
+
 def by_endpoint(config: Config) -> None:
-    with epaxos.SyncClient(str(config.replica("CA").client), password=config.password) as kv:
-        kv.get("card")
+    with epaxos.SyncClient(str(as_another_host(config)), password=config.password) as kv:
+        assert {kv.get("card") for _ in range(100)} == {DATA.encode()}
+
+
+def by_benchmark(config: Config) -> None:
+    with LiveReplica(replace(config.only("CA", as_another_host(config)), peer_key=None), "CA").connect() as connection:
+        connection.sendall(encode(("GET", "card")))
+        assert DATA.encode() in connection.recv(1_000)
 
 
 def by_redis(config: Config) -> None:
@@ -268,7 +280,8 @@ def test_security_md_has_the_table_of_what_a_listener_sees(tmp_path: Path, monke
         "`epaxos status`": (partial(by_command, "status"), "client"),
         "`epaxos backup`": (partial(by_command, "backup shop.backup"), "client"),
         "another replica": (by_peer, "peer"),
-        "a native client without `peer_key`": (by_endpoint, "client"),
+        "a native client with only a password": (by_endpoint, "client"),
+        "`epaxos bench site` with only a password": (by_benchmark, "client"),
         "a Redis client": (by_redis, "client"),
     }
     servers = {WAYS["`replicate(clients=True)`"]: {"`connect`, with `follow`": (by_worker, "client")}}

@@ -16,6 +16,7 @@ from epaxos.net.encrypted import Cipher, TlsStream
 from epaxos.node.config import Config
 from epaxos.node.observe.logger import Log
 from epaxos.node.security.tls import Tls
+from epaxos.node.security.users import Users
 from tests.support.certificates import context_of, secured
 from tests.support.fake_replica import FakeReplica
 
@@ -74,7 +75,7 @@ async def line(security: Security, first: bytes = b"") -> AsyncIterator[tuple[Tl
     ends: list = [None, None]
 
     async def admit() -> None:
-        ends[1] = await security.port().admit(far)
+        ends[1] = await security.port().admit(far, Users())
 
     async with await listener() as port, connect(port) as near, await port.accept() as far:
         async with trio.open_nursery() as nursery:

@@ -67,7 +67,8 @@ _KEYS: Final = (
         _SECRET,
         "none",
         "clients must give it with AUTH or HELLO before any other command; the native client does so automatically; "
-        "it belongs to the user `default`, an admin; without TLS it is sent in clear text",
+        "it belongs to the user `default`, an admin; it gives a native client TLS, so make it long and random, as by "
+        "`openssl rand -hex 32`; a Redis client without TLS sends it in clear text",
     ),
     KeyDoc("next_password", _SECRET, "none", "as `user.next_password`, for the user `default`"),
     KeyDoc(
@@ -89,7 +90,8 @@ _KEYS: Final = (
         "true or false",
         "false",
         "lets a replica listen beyond the loopback without a `password` or users, and without `peer_key` or [tls]; "
-        "whoever reaches such a port can read and change all data; SIGHUP can switch it on",
+        "whoever reaches such a port can read and change all data; SIGHUP can switch it on; in the file of a native "
+        "client, it switches off the TLS that comes from a password",
     ),
     KeyDoc(
         "replica.name",
@@ -138,8 +140,8 @@ _KEYS: Final = (
         '"mutual", "required", "optional" or "off"',
         '"required" with a [tls] table, else "off"',
         'TLS with certificates on the client port; "mutual" also demands a client certificate; with "optional" '
-        'replicas take both kinds of connection; a native client with `peer_key` uses TLS unless its file says "off", '
-        'and one without that key only under "required" and "mutual"',
+        "replicas take both kinds of connection; a native client with `peer_key`, or with a password beyond the "
+        'loopback, uses TLS unless its own file says "off"',
     ),
     KeyDoc("tls.dir", "a path, from the folder of this file", '"certs"', "the folder of certificates and keys"),
     KeyDoc(

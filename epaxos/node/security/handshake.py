@@ -20,6 +20,8 @@ PEER_KEY_NAME: Final = "peer-key.epaxos.invalid"
 """The server name (SNI) by which a client asks for the certificate of `peer_key`, if the port has another too."""
 CPU_SHARE: Final = 0.5
 """The largest share of the event loop's time that the handshakes of one port may take."""
+_HEADER_BYTES: Final = 5
+"""The size of a record's header, whose last two bytes give the size of its body."""
 
 
 class Plain(ConnectionError):
@@ -125,6 +127,13 @@ def identify(stream: TlsStream, cluster: str) -> None:
     stream.members = members_in(stream.cipher.certificate(), cluster)
     if not stream.members:
         raise trio.BrokenResourceError(f"TLS: the certificate names no replica of cluster {cluster}")
+
+
+async def complete_record(under: trio.abc.Stream, data: bytes) -> bytes:
+    """Return `data`, with more bytes if it lacks some of its first record. Raises BrokenResourceError."""
+    while len(data) < _HEADER_BYTES + int.from_bytes(data[_HEADER_BYTES - 2 : _HEADER_BYTES]):
+        data += await receive(under)
+    return data
 
 
 async def receive(under: trio.abc.Stream) -> bytes:

@@ -2,12 +2,15 @@
 
 import hashlib
 import hmac
+import ssl
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Final
 
 from epaxos.node.config.security import DEFAULT_USER, Secret, UserConfig
 from epaxos.node.observe.logger import Log
+from epaxos.node.security import password_tls
 from epaxos.node.security.refusal_log import RefusalLog
 
 _OPEN: Final = frozenset({b"help", b"status", b"metrics", b"session", b"call", b"stale", b"unordered"})
@@ -33,6 +36,11 @@ class Users:
         self._known = {user.name.encode(): (user, [*map(_digest, user.passwords)]) for user in known}
         self._log = log
         self._refusal_log = RefusalLog()
+
+    @cached_property
+    def tls_context(self) -> ssl.SSLContext:
+        """The context for native clients whose TLS comes from the password of one of these users."""
+        return password_tls.answering({name: user.passwords for name, (user, _) in self._known.items()})
 
     def log_in(self, name: bytes | None, password: bytes, address: str) -> UserConfig | None:
         """Return the user if the password is right. The timing reveals neither the password nor its length."""

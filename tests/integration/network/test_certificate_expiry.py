@@ -20,6 +20,7 @@ from epaxos.node.observe.logger import Log
 from epaxos.node.security import chains
 from epaxos.node.security.certificates import certificates_of, load
 from epaxos.node.security.tls import LOOK_EVERY_S, REVOKE_AFTER_S, Tls
+from epaxos.node.security.users import Users
 from tests.conftest import MakeConfig
 from tests.support.certificates import Signed, write_pem
 
@@ -72,7 +73,7 @@ class End:
             client.session = session
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.do_handshake)
-            return client, await self.tls.admit(theirs)
+            return client, await self.tls.admit(theirs, Users())
 
 
 def resuming(pair: tuple[Path, Path]) -> ssl.SSLContext:

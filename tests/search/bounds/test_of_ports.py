@@ -16,7 +16,9 @@ from epaxos.client import Client
 from epaxos.kv.machine import PyKv
 from epaxos.node.config import Address, Config
 from epaxos.node.ports import busy_reply
+from epaxos.node.security.users import Users
 from tests.conftest import WITHIN_S
+from tests.support.fake_replica import FakeReplica
 from tests.support.gateway import open_sites, receive_rest
 
 pytestmark = pytest.mark.trio
@@ -48,13 +50,13 @@ async def test_only_so_much_of_a_status_page_is_read(cluster_text, monkeypatch, 
 
 async def test_busy_reply_answers_more_callers_than_it_takes_at_a_time(monkeypatch):
     monkeypatch.setattr(busy_reply, "CONNECTIONS_MAX", 2)
-    driver = SimpleNamespace(hosted=SimpleNamespace(reading_since_s=monotonic() - 60), tls=None)
+    driver = SimpleNamespace(hosted=SimpleNamespace(reading_since_s=monotonic() - 60), tls=FakeReplica.tls)
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     callers = [socket.create_connection(listener.socket.getsockname(), WITHIN_S) for _ in range(5)]
     for caller in callers:
         caller.sendall(b"PING\r\n")
     async with listener:
-        with busy_reply.replying_busy(driver, [listener]):
+        with busy_reply.replying_busy(driver, [listener], Users):
             for caller in callers:
                 with caller:
                     assert caller.recv(1_000).startswith(f"-{busy_reply.IN_A_READ}".encode())
