@@ -1,5 +1,6 @@
 """Assembles the status of a running replica, for `Replica.status`. `docs/reference/status.md` explains every field."""
 
+from pathlib import Path
 from typing import Any, cast
 
 import trio
@@ -7,10 +8,12 @@ import trio
 from epaxos._version import VERSION
 from epaxos.engine.space import advice
 from epaxos.machines.interface import DescribedMachine
+from epaxos.net.address import Address
+from epaxos.net.tcp import is_loopback
 from epaxos.node.driver import Driver
 from epaxos.node.membership.role import VOTER
 from epaxos.protocols.interface import Now
-from epaxos.runtime import accel
+from epaxos.runtime import accel, system
 from epaxos.runtime.clock import wall_us
 
 
@@ -52,6 +55,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "settings_differ": driver.membership.settings_differ(),
         "limits": {name: getattr(driver.config.limits, name) for name in ("key_bytes", "value_bytes", "sessions")},
         **driver.findings.status(),
+        "unsafe_disk": _unsafe_disk(driver, members["members"]),
         "runtime": driver.machine.runtime if isinstance(driver.machine, DescribedMachine) else "",
         "machine_version": driver.engine.applied.sessions.machine_version,
         "own_machine_version": 1,
@@ -85,6 +89,22 @@ def status_of(driver: Driver) -> dict[str, Any]:
         "log": {"dropped": driver.log.dropped},
         "compiled": accel.summary(),
     }
+
+
+def _unsafe_disk(driver: Driver, members: list[dict[str, Any]]) -> str:
+    """Return how the file system of the data directory can lose data, or an empty text.
+
+    A cluster on one host is taken for a test, which may well use tmpfs.
+    """
+    kind = system.unsafe_file_system(Path(driver.scratch)) if driver.scratch else ""  # it is the data directory
+    remedy = "stop it, and move the directory to a local disk"
+    if kind == system.NFS:
+        return f"its data directory is on NFS, where a lost lock lets two processes corrupt it: {remedy}"
+    if kind == system.TMPFS:
+        hosts = {Address.parse(each["peer"]).host for each in members if each["peer"]}
+        if len(hosts) > 1 and not all(map(is_loopback, hosts)):
+            return f"its data directory is on tmpfs, so a reboot or a power cut loses it: {remedy}"
+    return ""
 
 
 def _history(driver: Driver) -> dict[str, Any] | None:

@@ -1,4 +1,4 @@
-"""The status as the HTTP port shows it. That port asks for no password, so it shows no key and no quoted data."""
+"""The status without keys and quoted data: for the HTTP port, which asks for no password, and users with prefixes."""
 
 from typing import Any, Final
 
@@ -11,6 +11,7 @@ _PUBLIC: Final = frozenset(
         *("checkpoints.differs_from", "checkpoints.not_compared_with", "settings_differ", "switch_awaits", "detail"),
         *("local_reads.state", "local_reads.obstacle", "local_reads.revoked", "local_reads.prefixes.holders"),
         *("history.cause", "history.warning", "disk.advice", "memory.advice", "tls.peers", "tls.clients"),
+        "unsafe_disk",
     }
 )
 """The fields whose texts hold only names, settings and this package's own words. A new field is hidden by default."""

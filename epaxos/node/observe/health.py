@@ -173,6 +173,8 @@ def defects(status: Status) -> Iterator[str]:
         yield f"its data is damaged, and it may not start again: {damage}"
     if failure := status.get("directory_failure"):
         yield failure
+    if risk := status.get("unsafe_disk"):
+        yield risk
     if failure := status.get("scrub", {}).get("failure"):
         yield f"its scrub cannot check the disk, so damage stays unnoticed: {failure}"
     if status.get("reload_failed"):
