@@ -7,10 +7,12 @@ by one command, and observed by another.
 import json
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol as Interface
+from typing import Any, Final, NamedTuple, Protocol as Interface
 
 from epaxos.errors import EpaxosError, Refused
+from epaxos.node.config.security import UserConfig
 from epaxos.node.membership.change import ChangeRequest
+from epaxos.node.monitor.public import public_status
 
 OK: Final = b"+OK\r\n"
 
@@ -28,7 +30,7 @@ class Jobs(Interface):
 class Administered(Interface):
     """The part of `Replica` that admin commands use."""
 
-    def status(self) -> Mapping[str, object]:
+    def status(self) -> dict[str, Any]:
         """See `Replica.status`."""
 
     def members(self) -> Mapping[str, object]:
@@ -38,8 +40,8 @@ class Administered(Interface):
     def changes(self) -> Jobs:
         """See `Replica.changes`."""
 
-    def prometheus(self) -> str:
-        """See `Replica.prometheus`."""
+    def _prometheus_of(self, status: dict[str, Any]) -> str:
+        """As `Replica.prometheus`, for this status."""
 
     def finish_upgrade(self, without: Collection[str] = ()) -> str:
         """See `Replica.finish_upgrade`."""
@@ -60,6 +62,8 @@ class Request(NamedTuple):
     """The arguments after the subcommand."""
     clients: Mapping[str, int]
     """The server's counters of connections."""
+    user: UserConfig | None
+    """The user of the connection."""
 
 
 class AdminCommand(NamedTuple):
@@ -75,6 +79,12 @@ class AdminCommand(NamedTuple):
     """The handler. It returns the reply, or None for OK, and raises EpaxosError for an error reply."""
     changes: bool = False
     """True if the subcommand needs the admin role, because it changes the cluster or reads all data."""
+
+
+def status_for(replica: Administered, user: UserConfig | None) -> dict[str, Any]:
+    """Return the status as this user may see it. The whole status may name or quote keys outside a user's prefixes."""
+    status = replica.status()
+    return public_status(status) if user is None or user.prefixes else status
 
 
 def _backup(request: Request) -> bytes:
@@ -103,7 +113,7 @@ def _members(request: Request) -> str:
 
 
 def _metrics(request: Request) -> str:
-    return request.replica.prometheus()
+    return request.replica._prometheus_of(status_for(request.replica, request.user))
 
 
 def _scrub(request: Request) -> str:
@@ -111,7 +121,7 @@ def _scrub(request: Request) -> str:
 
 
 def _status(request: Request) -> str:
-    return json.dumps({**request.replica.status(), "clients": request.clients}, sort_keys=True)
+    return json.dumps({**status_for(request.replica, request.user), "clients": request.clients}, sort_keys=True)
 
 
 COMMANDS: Final = {
@@ -128,13 +138,13 @@ COMMANDS: Final = {
 }
 
 
-def answer(replica: Administered, args: Sequence[bytes], clients: Mapping[str, int]) -> bytes:
+def answer(replica: Administered, args: Sequence[bytes], clients: Mapping[str, int], user: UserConfig | None) -> bytes:
     """Return the RESP reply to `EPAXOS` with a subcommand of `COMMANDS`."""
     command = COMMANDS[args[1].lower()]
     if len(args) < -command.arity or 0 < command.arity != len(args):
         return error(f"wrong number of arguments for 'epaxos|{command.name}' command")
     try:
-        text = command.run(Request(replica, [arg.decode(errors="replace") for arg in args[2:]], clients))
+        text = command.run(Request(replica, [arg.decode(errors="replace") for arg in args[2:]], clients, user))
     except EpaxosError as failure:
         return error(str(failure))
     data = text.encode() if isinstance(text, str) else text

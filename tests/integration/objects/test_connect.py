@@ -319,10 +319,19 @@ def test_users_have_their_roles_under_tls(tmp_path):
     with replica(file, clients=True):
         with epaxos.connect(Desk, file, user="web") as desk:
             assert desk.draw("ann") == 1
+            assert next(epaxos.follow(desk, after="")).method == "draw"
+            assert epaxos.replica_of(desk).snapshot(fresh=True).chunks
         with epaxos.connect(Desk, file, user="audit") as desk:
             assert desk.count() == 1
-            with pytest.raises(epaxos.ResponseError, match="NOPERM"):
-                desk.draw("bob")
+            log = epaxos.replica_of(desk)
+            for call in (
+                lambda: desk.draw("bob"),
+                lambda: next(epaxos.follow(desk, after="")),
+                log.snapshot,
+                log.position,
+            ):
+                with pytest.raises(epaxos.ResponseError, match=r"NOPERM .* the role write"):
+                    call()
         for login, why in [({"user": "part"}, "NOPERM"), ({"user": "web", "password": "wrong"}, "WRONGPASS")]:
             with epaxos.connect(Desk, file, **login) as desk, pytest.raises(epaxos.ResponseError, match=why):
                 desk.count()

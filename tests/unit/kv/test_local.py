@@ -37,7 +37,7 @@ class Host:
     def members(self) -> dict[str, object]:
         return {}
 
-    def prometheus(self) -> str:
+    def _prometheus_of(self, status) -> str:
         return "epaxos_executed_commands_total 7\n"
 
     def finish_upgrade(self, without: object = ()) -> str:
