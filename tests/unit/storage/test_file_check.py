@@ -100,6 +100,25 @@ def test_the_lmdb_file_check_passes_a_file_in_which_only_a_value_is_damaged(tmp_
     check_file(tmp_path)
 
 
+@pytest.mark.parametrize("lib_version", [0, 1])
+def test_the_lmdb_file_check_refuses_a_file_that_lacks_any_page_of_a_large_value(
+    tmp_path: Path, lib_version: int
+) -> None:
+    with lmdb.open(str(tmp_path), map_size=1 << 24, sync=False, lib_version=lib_version) as env:
+        for number in range(8):  # frees single pages, so that the trees of the last commit lie before its value
+            commit(env, {b"small": b"%d" % number})
+        commit(env, {b"large": FILLER * 100_000})
+        page_bytes = env.stat()["psize"]
+    file = tmp_path / DATA_FILE
+    data = file.read_bytes()
+    assert data[-page_bytes:].startswith(FILLER * 4), "the file ends with the value"
+    check_file(tmp_path)
+    for pages in range(1, 100_000 // page_bytes + 1):
+        os.truncate(file, len(data) - pages * page_bytes)
+        with pytest.raises(StorageError):
+            check_file(tmp_path)
+
+
 def with_a_spare_page(path: Path) -> tuple[bytearray, int]:
     """Shorten a record of the free list from two pages to one, as LMDB does. Return the file and its offset."""
     keys = [b"%d" % n for n in range(40)]
