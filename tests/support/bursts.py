@@ -15,6 +15,7 @@ import trio
 import epaxos
 from epaxos.testing.virtual import network
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from tests.support.filler import filler, head_of
 
 MBIT: Final = 125_000
 """One Mbit/s, in bytes a second."""
@@ -24,13 +25,13 @@ SESSION_CALLS: Final = 500
 
 
 class Counts(epaxos.VersionedMachine):
-    """Counts how often each command was applied. Spaces at its end only fill it."""
+    """Counts how often each command was applied. A `filler` counts as its head."""
 
     def __init__(self) -> None:
         self.counts = Counter[str]()
 
     def apply(self, command: bytes) -> bytes:
-        self.counts[command[:12].decode().strip()] += 1
+        self.counts[head_of(command).decode()] += 1
         return b"done"
 
     def save(self) -> list[bytes]:
@@ -203,7 +204,7 @@ class _Run:
 
     async def write_large(self, at: int) -> None:
         burst, name = self.burst, f"k{at}"
-        command = name.encode().ljust(burst.kb * 1_000)
+        command = filler(burst.kb * 1_000, name.encode())
         keys = [b"hot" if burst.hot or burst.shared else name.encode()]
         if burst.seed:
             await trio.sleep(self.rng.random() / 20)

@@ -23,6 +23,7 @@ import epaxos
 from epaxos.testing.virtual.cluster import VirtualCluster
 from epaxos.testing.virtual.disk import VirtualDisk
 from tests.support.bursts import MBIT, Counts, regions, succeeds
+from tests.support.filler import filler
 
 WIDE_MBIT: Final = 100
 EVENTS: Final = (
@@ -135,7 +136,7 @@ class Tally(Counts):
         self._filler_bytes = filler_bytes
 
     def save(self) -> list[bytes]:
-        return [*super().save(), b" " * self._filler_bytes]
+        return [*super().save(), filler(self._filler_bytes)]
 
     def apply(self, command: bytes) -> bytes:
         return super().apply(command) if command else b""
@@ -184,7 +185,7 @@ class _Play:
             return False
         text = f"{name}{next(self._numbers)}"
         keys = {} if key is None else {"writes": [key or text.encode()]}
-        if has_result := await succeeds(replica.propose(text.encode().ljust(size_bytes), **keys)):
+        if has_result := await succeeds(replica.propose(filler(size_bytes, text.encode()), **keys)):
             self.acknowledged[text] = trio.current_time()
         return has_result
 

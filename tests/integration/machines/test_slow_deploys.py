@@ -21,7 +21,7 @@ from tests.support.cluster import SYNC_US, until
 from tests.support.deploys import FAR_US, DearShop, Shop, loading_for, open_shop
 from tests.support.pairs import Pairs
 
-pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("incompressible")]
+pytestmark = pytest.mark.trio
 
 PARTS = 8
 CHECKPOINTS_MAX = 30

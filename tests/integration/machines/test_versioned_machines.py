@@ -79,6 +79,7 @@ async def pay(replica, amount=10):
 
 @pytest.mark.trio
 @pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft", "paxos", "vr", "zab"], "epaxos", "raft"))
+@pytest.mark.usefixtures("either_stop")
 async def test_a_rolling_restart_switches_once_all_run_the_new_code(autojump_clock, cluster_text, protocol):
     async with running(small(cluster_text(3), protocol, log_bytes=1 << 20), Released) as cluster:
         replicas = cluster.replicas

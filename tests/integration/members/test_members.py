@@ -86,7 +86,6 @@ async def test_a_single_replica_moves_and_grows(autojump_clock: MockClock, make_
         assert await put(cluster, "CA") == 2
 
 
-@pytest.mark.usefixtures("incompressible")
 async def test_a_fetch_shows_progress_and_an_estimate(autojump_clock: MockClock, cluster_text: ClusterText) -> None:
     async with running(small(cluster_text(3))) as cluster:
         await write(cluster, "CA", 0, 150)

@@ -27,7 +27,7 @@ AHEAD_US: Final = ContextVar("ahead", default=0)
 """The error of the wall clock, for the replicas that a task starts."""
 
 
-@pytest.mark.usefixtures("incompressible", "unsaved_stops")
+@pytest.mark.usefixtures("unsaved_stops")
 async def test_a_voter_that_fetches_is_not_part_of_the_next_quorum(
     autojump_clock: MockClock, cluster_text: ClusterText
 ) -> None:

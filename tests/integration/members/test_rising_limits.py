@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from tests.support.cluster import History, running, small, until
+from tests.support.filler import filler
 from tests.support.members import put, restart
 
 pytestmark = pytest.mark.trio
@@ -20,7 +21,7 @@ async def test_replica_with_low_limits_takes_and_relays_a_large_batch(autojump_c
         await put(cluster, "CA")
         await cluster.stop("IR")
         await cluster.replicas["CA"].barrier()
-        assert await put(cluster, "CA", bytes(2_200_000)) == 3
+        assert await put(cluster, "CA", filler(2_200_000)) == 3
         await cluster.stop("CA")
         await cluster.start("IR")
         assert await put(cluster, "IR") == 4
@@ -34,6 +35,6 @@ async def test_read_replica_gets_a_command_above_the_link_queue_of_its_source(au
         cluster.add("JP")
         cluster.launch("JP", read_replica=True, source="VA")
         await until(lambda: "JP" in cluster.replicas)
-        await put(cluster, "CA", bytes(7_000_000))
+        await put(cluster, "CA", filler(7_000_000))
         with trio.fail_after(10):
             assert len((await anext(cluster.replicas["JP"].log())).payload) == 7_000_000

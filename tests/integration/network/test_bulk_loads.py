@@ -8,11 +8,12 @@ import trio
 from epaxos.node.config import Config
 from epaxos.node.config.limits import LimitsConfig
 from tests.support.fake_replica import FakeReplica, request
+from tests.support.filler import filler
 from tests.support.gateway import ask, connected, open_sites, receive, settled
 
 pytestmark = pytest.mark.trio
 
-VALUE = bytes(50_000)
+VALUE = filler(50_000)
 OK = b"+OK\r\n"
 
 
@@ -71,7 +72,7 @@ async def test_hot_keys_get_their_fixed_quorum_only_after_a_load_on_narrow_links
         await ask(sites.call("VA"), "RPUSH q" + " 1" * 3_000)
         for name in sites.gateways:
             nursery.start_soon(work, sites.call(name))
-        sets = b"".join(request(b"SET", b"b%d" % number, bytes(10_000)) for number in range(500))
+        sets = b"".join(request(b"SET", b"b%d" % number, filler(10_000)) for number in range(500))
         nursery.start_soon((loader := sites.call("CA")).send_all, sets)
         assert await receive(loader, len(OK) * 500) == OK * 500
         assert sites.cluster.replicas["CA"].status()["epoch"] == 0

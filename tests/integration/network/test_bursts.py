@@ -10,6 +10,7 @@ import trio
 from tests.mutants.flow import FLOW
 from tests.mutants.leases import mutate
 from tests.support.bursts import MBIT, Burst, measure, regions, succeeds, write
+from tests.support.filler import filler
 
 pytestmark = pytest.mark.trio
 
@@ -123,7 +124,7 @@ async def test_stream_of_twice_the_rate_of_the_links_leaves_a_bounded_backlog(au
         for wire in cluster.network.wires():
             wire.bytes_per_s, wire.window_bytes = MBIT, 1 << 18
         for key in (b"k%d" % at for at in range(150)):
-            nursery.start_soon(succeeds, cluster.replicas[leader].propose(key.ljust(100_000), writes=[key]))
+            nursery.start_soon(succeeds, cluster.replicas[leader].propose(filler(100_000, key), writes=[key]))
             await trio.sleep(0.4)
         took_s = await write(cluster.replicas[leader], b"small")
     assert took_s < 35
@@ -141,7 +142,7 @@ async def test_removing_a_rule_of_flow_control_makes_a_test_fail(autojump_clock,
 async def test_failed_coordinator_of_a_long_batch_holds_its_key_briefly(autojump_clock, fault):
     async with regions("epaxos") as (cluster, _), trio.open_nursery() as nursery:
         for _ in range(4 if fault == "narrow" else 1):
-            nursery.start_soon(succeeds, cluster.replicas["C"].propose(b"k".ljust(900_000), writes=[b"k"]))
+            nursery.start_soon(succeeds, cluster.replicas["C"].propose(filler(900_000, b"k"), writes=[b"k"]))
         await trio.sleep(0 if fault == "narrow" else 0.05)
         cluster.disks["C"].sync_us = 5_000_000 * (fault == "disk")
         for other in "AB":
@@ -192,7 +193,7 @@ async def send_load(
 
         async def send(key):
             for _ in range(rounds):
-                await sender.propose(key.ljust(size_bytes), writes=[key])
+                await sender.propose(filler(size_bytes, key), writes=[key])
 
         for number in range(count):
             nursery.start_soon(send, b"k%d" % number)

@@ -12,6 +12,7 @@ from epaxos.node.config import Config
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import ClusterText
 from tests.support.cluster import linked
+from tests.support.filler import filler
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 each_protocol = pytest.mark.parametrize("protocol", ["epaxos", "raft"])
@@ -30,7 +31,7 @@ class Padded(epaxos.StateMachine):
         return b""
 
     def save(self) -> Iterable[bytes]:
-        return [b"%d" % self.size_bytes, *[bytes(MB)] * 100]
+        return [b"%d" % self.size_bytes, *[filler(MB)] * 100]
 
     def load(self, chunks: Iterable[bytes]) -> None:
         self.size_bytes = int(next(iter(chunks)))
@@ -52,7 +53,7 @@ async def miss(cluster: VirtualCluster[Padded], sizes: list[int], bytes_per_s: i
     await trio.sleep(3)
     await cluster.stop("IR")
     for size in sizes:
-        await cluster.replicas["CA"].propose(bytes(size), writes=[b"k"])
+        await cluster.replicas["CA"].propose(filler(size), writes=[b"k"])
     await trio.sleep(5)
     for source in "CA", "VA":
         cluster.network.wire(source, "IR").bytes_per_s = bytes_per_s
@@ -70,7 +71,7 @@ async def come_back(cluster: VirtualCluster[Padded], writes_per_s: int) -> tuple
             while cluster.machines["IR"].size_bytes < cluster.machines["CA"].size_bytes - 20_000 * writes_per_s:
                 if "IR" not in cluster.replicas:
                     await cluster.start("IR")
-                nursery.start_soon(lambda: cluster.replicas["CA"].propose(bytes(20_000), writes=[b"k"]))
+                nursery.start_soon(lambda: cluster.replicas["CA"].propose(filler(20_000), writes=[b"k"]))
                 await trio.sleep(1 / writes_per_s)
     return trio.current_time() - began_s, sent_bytes() - before_bytes
 

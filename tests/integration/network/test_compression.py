@@ -13,13 +13,9 @@ from epaxos.testing.virtual.cluster import open_cluster
 from tests.support.bursts import MBIT, regions, succeeds
 from tests.support.cases import slow_except
 from tests.support.cluster import History, caught_up, linked, running, small
+from tests.support.filler import filler
 
 pytestmark = pytest.mark.trio
-
-
-@pytest.fixture(autouse=True)
-def plain_links():
-    """Replaces the fixture of `conftest.py`: here links compress as they do in production."""
 
 
 def orders(size_bytes, seed=0):
@@ -30,7 +26,7 @@ def orders(size_bytes, seed=0):
 
 
 def noise(size_bytes, seed=0):
-    return random.Random(seed).randbytes(size_bytes)
+    return filler(size_bytes, b"%d" % seed)
 
 
 def link(cluster, field, source="CA", target="VA"):

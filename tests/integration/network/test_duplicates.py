@@ -18,6 +18,7 @@ from epaxos.testing.virtual import network
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
 from tests.conftest import MakeConfig
 from tests.support.cluster import History, linked
+from tests.support.filler import filler
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(not system.IS_LINUX, reason="only Linux tells of losses")]
 
@@ -47,7 +48,7 @@ async def write(cluster: Cluster, *, per_s: int, seconds: int, size_bytes: int =
 
     async def one(number: int) -> None:
         began_s = trio.current_time()
-        await cluster.replicas["CA"].propose(bytes(size_bytes), writes=[b"%d" % number])
+        await cluster.replicas["CA"].propose(filler(size_bytes), writes=[b"%d" % number])
         took_s.append(trio.current_time() - began_s)
 
     async with trio.open_nursery() as nursery:

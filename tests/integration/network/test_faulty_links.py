@@ -12,6 +12,7 @@ from epaxos.node.peers.connections import PING_EVERY_US, QUIET_MIN_US, SILENCE_U
 from epaxos.testing.virtual.cluster import VirtualCluster
 from tests.conftest import ClusterText
 from tests.support.cluster import ROUND_US, History, Outcomes, caught_up, linked, quiet, tasks
+from tests.support.filler import filler
 
 pytestmark = pytest.mark.trio
 
@@ -120,7 +121,7 @@ async def test_a_peer_that_stands_still_costs_a_bounded_queue_and_delays_nobody(
     queue_bytes: list[int] = []
     for number in range(80):
         began_s = trio.current_time()
-        await outcomes.propose(idle.replicas["CA"], b"%d " % number + bytes(100_000))
+        await outcomes.propose(idle.replicas["CA"], filler(100_000, b"%d" % number))
         assert round((trio.current_time() - began_s) * 1e6) < 2 * ROUND_US
         queue_bytes.append(idle.replicas["CA"].status()["peers"]["IR"]["queue_bytes"])
     assert bound_bytes - 200_000 < max(queue_bytes) <= bound_bytes
@@ -146,7 +147,7 @@ async def test_a_slow_link_is_not_taken_for_a_broken_one(
     for name in ("CA", "VA"):
         idle.network.wire(name, "IR").bytes_per_s = 200_000
     for number in range(90):
-        await outcomes.propose(idle.replicas["CA"], b"%d " % number + bytes(60_000))
+        await outcomes.propose(idle.replicas["CA"], filler(60_000, b"%d" % number))
     await trio.sleep(5)
     assert idle.replicas["CA"].status()["peers"]["IR"]["queue_bytes"] > 200_000 * SILENCE_US / 1e6
     await trio.sleep(115)
@@ -167,7 +168,7 @@ async def test_what_was_missed_does_not_gather_on_slow_links(autojump_clock: Moc
     await idle.stop("IR")
     outcomes = Outcomes()
     for number in range(300):
-        await outcomes.propose(idle.replicas["CA"], b"%d " % number + bytes(4_000))
+        await outcomes.propose(idle.replicas["CA"], filler(4_000, b"%d" % number))
     for name in ("CA", "VA"):
         idle.network.wire(name, "IR").bytes_per_s = 100_000
     await idle.start("IR")
@@ -190,7 +191,7 @@ async def test_whoever_catches_up_holds_up_nobody_who_writes_the_same_key(
     await idle.stop("IR")
     outcomes = Outcomes()
     for number in range(300):
-        await outcomes.propose(idle.replicas["CA"], b"%d " % number + bytes(4_000))
+        await outcomes.propose(idle.replicas["CA"], filler(4_000, b"%d" % number))
     for name in ("CA", "VA"):
         idle.network.wire(name, "IR").bytes_per_s = 100_000
     await idle.start("IR")
@@ -217,7 +218,7 @@ async def test_a_link_that_stops_in_the_middle_of_a_queue_is_given_up_in_time(
     wire = cluster.network.wire("CA", "IR")
     wire.bytes_per_s = 100_000
     for number in range(100):
-        await outcomes.propose(cluster.replicas["CA"], b"%d " % number + bytes(100_000))
+        await outcomes.propose(cluster.replicas["CA"], filler(100_000, b"%d" % number))
     await trio.sleep(2 * SILENCE_US / 1e6)
     assert cluster.replicas["CA"].status()["peers"]["IR"]["queue_bytes"] > 0
     wire.stall()

@@ -16,6 +16,7 @@ import epaxos
 from epaxos.testing.virtual.cluster import open_cluster
 from tests.conftest import NAMES
 from tests.support.cluster import linked, set_world, until
+from tests.support.filler import filler
 from tests.support.pairs import Pairs
 
 pytestmark = pytest.mark.trio
@@ -71,7 +72,7 @@ async def keep_sending(cluster, nursery, traffic):
     for number in itertools.count():
         name = cluster.config.names[number % cluster.config.n]
         key = b"hot" if traffic == "a hot key" else b"other %d" % number
-        nursery.start_soon(send, cluster, name, bytes(20_000 if traffic == "large values" else 10), key)
+        nursery.start_soon(send, cluster, name, filler(20_000 if traffic == "large values" else 10), key)
         await trio.sleep(0.67 * ROUND_TRIP_S)
 
 
@@ -79,7 +80,7 @@ async def burst(cluster, kind, names):
     count, size = {"none": (0, 0), "many commands": (200, 10), "many bytes": (10, 200_000)}[kind]
     async with trio.open_nursery() as nursery:
         for number in range(count):
-            nursery.start_soon(send, cluster, names[number % len(names)], bytes(size), b"burst %d" % (number % 50))
+            nursery.start_soon(send, cluster, names[number % len(names)], filler(size), b"burst %d" % (number % 50))
             await trio.sleep(0.02 * (number % 10 == 0))
 
 

@@ -7,6 +7,7 @@ from epaxos.protocols.epaxos.coordinator import Coordinator
 from epaxos.protocols.epaxos.recovery.recoverer import Recoverer
 from tests.support.bursts import regions, succeeds, write
 from tests.support.cluster import cut_off
+from tests.support.filler import filler
 
 pytestmark = [pytest.mark.trio, pytest.mark.slow]
 
@@ -17,7 +18,7 @@ async def test_failed_recoverer_of_a_long_batch_holds_its_key_briefly(autojump_c
         promised, owners = trio.open_memory_channel(len(names))
         with monkeypatch.context() as patch:
             patch.setattr(Recoverer, "on_recover_ok", lambda self, *_: promised.send_nowait(names[self.state.me]))
-            nursery.start_soon(succeeds, cluster.replicas["E"].propose(b"k".ljust(900_000), writes=[b"k"]))
+            nursery.start_soon(succeeds, cluster.replicas["E"].propose(filler(900_000, b"k"), writes=[b"k"]))
             await trio.sleep(0.05)
             cut_off(cluster, "E")
             owner = await owners.receive()
@@ -41,7 +42,7 @@ async def test_failed_coordinator_that_said_still_sending_holds_its_key_briefly(
 
     async def send_long_batches():
         while True:
-            nursery.start_soon(succeeds, cluster.replicas["E"].propose(b"k".ljust(50_000), writes=[b"k"]))
+            nursery.start_soon(succeeds, cluster.replicas["E"].propose(filler(50_000, b"k"), writes=[b"k"]))
             await trio.sleep(0.5)
 
     async with regions("epaxos", 5) as (cluster, _), trio.open_nursery() as nursery:

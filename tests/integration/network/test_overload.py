@@ -10,11 +10,12 @@ from epaxos.protocols.registry import PROTOCOLS
 from epaxos.testing.virtual import network
 from tests.support.cases import slow_except
 from tests.support.cluster import running
+from tests.support.filler import filler
 
 pytestmark = pytest.mark.trio
 
 LEADERS = [name for name, spec in PROTOCOLS.items() if spec.has_leader]
-LARGE = bytes(1_000_000)
+LARGE = filler(1_000_000)
 
 
 def patient(cluster_text, protocol):

@@ -9,6 +9,7 @@ import trio
 from epaxos.engine.snapshot import rivals
 from tests.support.bursts import MBIT, Counts, regions, succeeds
 from tests.support.cluster import until
+from tests.support.filler import filler
 from tests.support.thin import THIN_TRANSFER_S, TRANSFERS, Scene, draw, play
 
 pytestmark = pytest.mark.trio
@@ -47,7 +48,7 @@ async def test_read_replica_leaves_a_voter_that_receives_the_log_slowly(autojump
             cluster.network.delay(name, "R", us=40_000)
         cluster.launch("R", read_replica=True)
         for at in range(40):
-            await cluster.replicas[healthy[0]].propose(str(at).encode().ljust(150_000), writes=[b"k"])
+            await cluster.replicas[healthy[0]].propose(filler(150_000, str(at).encode()), writes=[b"k"])
             await trio.sleep(0.3)
         assert "30" not in cluster.machines[thin].counts and "37" in cluster.machines["R"].counts
 
@@ -56,7 +57,7 @@ class Heavy(Counts):
     """Has a snapshot that takes minutes on a thin link."""
 
     def save(self):
-        return [*super().save(), *[b" " * 100_000] * 60]
+        return [*super().save(), *[filler(100_000)] * 60]
 
 
 @pytest.mark.slow
@@ -69,7 +70,7 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
         thin, healthy, returning = names
         await cluster.stop(returning)
         for _ in range(6):
-            await cluster.replicas[healthy].propose(b"large".ljust(700_000), writes=[b"large"])
+            await cluster.replicas[healthy].propose(filler(700_000, b"large"), writes=[b"large"])
         for pair in itertools.permutations(names, 2):
             if thin in pair:
                 cluster.network.wire(*pair).bytes_per_s = MBIT // 4
@@ -81,7 +82,7 @@ async def test_voter_that_fetches_from_a_thin_site_keeps_its_vote(autojump_clock
         outcomes = []
 
         async def write(name, key, size_bytes):
-            is_done = await succeeds(cluster.replicas[name].propose(key.ljust(size_bytes), writes=[key]))
+            is_done = await succeeds(cluster.replicas[name].propose(filler(size_bytes, key), writes=[key]))
             if name == healthy:
                 outcomes.append(is_done)
 
@@ -104,7 +105,7 @@ async def fetching(bytes_per_s, sites=3):
     ):
         await cluster.stop(returning)
         for _ in range(6):
-            await cluster.replicas[peers[0]].propose(b"large".ljust(700_000), writes=[b"large"])
+            await cluster.replicas[peers[0]].propose(filler(700_000, b"large"), writes=[b"large"])
         await trio.sleep(5)
         for name in peers:
             cluster.network.wire(name, returning).bytes_per_s = bytes_per_s

@@ -13,6 +13,7 @@ from epaxos.node.observe.health import Health
 from epaxos.protocols.registry import PROTOCOLS
 from tests.conftest import MakeConfig
 from tests.support.cluster import SETTLE_S, Cluster, running, until
+from tests.support.filler import filler
 from tests.support.health import statuses, takes_writes
 
 pytestmark = pytest.mark.trio
@@ -29,12 +30,11 @@ def limit_packets(cluster: Cluster, size_bytes: int) -> None:
 async def keep_writing(cluster: Cluster, name: str, size: int) -> None:
     while True:
         with suppress(Rejected, Unknown):
-            await cluster.replicas[name].propose(b"x" * size, writes=[name.encode()])
+            await cluster.replicas[name].propose(filler(size), writes=[name.encode()])
         await trio.sleep(1.3)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("incompressible")
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_a_replica_whose_writes_time_out_is_not_ready_until_they_would_succeed(
     autojump_clock: MockClock, make_config: MakeConfig, protocol: str

@@ -12,6 +12,7 @@ from epaxos.net.endpoint import DRAIN_S
 from epaxos.node.membership.change import ChangeRequest
 from epaxos.node.membership.steps import Job
 from tests.support.fake_replica import request
+from tests.support.filler import filler
 from tests.support.gateway import Site, ask, receive_rest, settled, words
 from tests.support.kv import LIMITS
 from tests.support.kv_allowed import run
@@ -111,14 +112,13 @@ async def test_an_idle_worker_does_not_delay_a_stop(autojump_clock, nursery):
         await stop(site.gateway)
 
 
-@pytest.mark.usefixtures("incompressible")
 @pytest.mark.parametrize("slow_s", [6, 14])  # before and after the deadline of the pop
 async def test_a_stop_waits_for_a_slow_pop(autojump_clock, world, slow_s):
     await ask(world.call("CA"), "rpush jobs job")
     await trio.sleep(1)
     for peer in "CA", "VA":
         world.cluster.network.wire(peer, "IR").bytes_per_s = 800_000 // slow_s
-    await ask(world.call("CA"), "lpush jobs", bytes(800_000))
+    await ask(world.call("CA"), "lpush jobs", filler(800_000))
     await (worker := world.call("IR")).send_all(words("brpop jobs 0"))
     await trio.sleep(0.005)
     await stop(world.gateways["IR"])

@@ -9,6 +9,7 @@ from inspect import isawaitable, signature
 
 import epaxos
 from tests.search.nemesis.ledger import KEYS
+from tests.support.filler import filler, head_of
 
 FOLLOW_S = 2
 WITH_REFUSED = {"refused": True} if "refused" in signature(epaxos.Replica.log).parameters else {}
@@ -23,7 +24,7 @@ def machine_of(version):
             self.lists = {key: [] for key in KEYS}
 
         def apply(self, command):
-            parcel, keys, rest = json.loads(command)
+            parcel, keys, rest = json.loads(head_of(command))
             if parcel is None:
                 return json.dumps(self.lists[keys[0]][rest:]).encode()
             places = [len(self.lists[key]) for key in keys]
@@ -66,7 +67,8 @@ class Service:
         self._sessions[handle].give_up(number)
 
     async def write(self, parcel, keys, size, handle=None, cancel_s=None, **options):
-        command, writes = json.dumps([parcel, keys, "x" * size]).encode(), [key.encode() for key in keys if key]
+        command = filler(size, json.dumps([parcel, keys, 0], separators=",:").encode())
+        writes = [key.encode() for key in keys if key]
         call = (self._replica if handle is None else self._sessions[handle]).propose(command, writes=writes, **options)
         if cancel_s is not None and not self._blocks:
             async with self._timeout(cancel_s):
@@ -74,7 +76,7 @@ class Service:
         return json.loads(await result_of(call) or "null")
 
     async def state(self, key, first=0, **options):
-        query, reads = json.dumps([None, [key], first]).encode(), [key.encode()] if key else []
+        query, reads = json.dumps([None, [key], first], separators=",:").encode(), [key.encode()] if key else []
         return json.loads(await result_of(self._replica.read(query, reads=reads, **options)))
 
     async def entries(self, key, after="", follow=False):
@@ -86,7 +88,10 @@ class Service:
                 found.append(entry)
         else:
             found = list(reader) if self._blocks else [entry async for entry in reader]
-        rows = [(json.loads(e.payload)[0], e.refused, e.id, e.offset, e.checkpoint, e.machine_version) for e in found]
+        rows = [
+            (json.loads(head_of(e.payload))[0], e.refused, e.id, e.offset, e.checkpoint, e.machine_version)
+            for e in found
+        ]
         return rows, reader.position
 
     async def barrier(self):

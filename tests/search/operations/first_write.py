@@ -40,7 +40,8 @@ async def watch_first_write(world: World, host: Host) -> AsyncIterator[None]:
                 pause_s = outbid_s = leaderless_s = 0.0
             elif (driver := drivers[host]) is not None:
                 running = {each.name for each in drivers}
-                pause_s = max(pause_s, _awaited_lease_s(driver.engine, running), _awaited_orphan_s(driver, running))
+                orphans_s = (_awaited_orphan_s(each, running) for each in drivers.values() if each)
+                pause_s = max(pause_s, _awaited_lease_s(driver.engine, running), *orphans_s)
                 outbid_s = max(outbid_s, _awaited_rival_s(driver.engine))
                 if leaderless_s < _awaited_election_s(driver, {each.name: it for each, it in drivers.items()}):
                     leaderless_s += _STEP_S
@@ -69,6 +70,7 @@ def _awaited_orphan_s(driver: Driver, running: set[str]) -> float:
 
     The replica has seen no link break, so it cannot tell that voter from one that is about to connect and finish it.
     A first call with `retry_s` can meet two such instances in turn: as it opens its session, and as it writes.
+    The write of another replica waits too, if this replica has named that instance as a dependency.
     """
     status = driver.engine.protocol.status()
     known, decided = status.get("known"), status.get("decided")

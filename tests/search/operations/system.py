@@ -88,6 +88,7 @@ def virtual_system(network: Network, rng: random.Random) -> Iterator[None]:
         "epaxos.node.health.heap.FreedMemory.measure": lambda self, resident_bytes: 0,
         "epaxos.node.health.watchdog.Watchdog": _NoWatchdog,
         "epaxos.node.node.reporting": nullcontext,  # its thread runs in real time
+        "epaxos.node.embedding.admin_port.replying_busy": lambda *arguments: nullcontext(),  # so does this one's
         **dict.fromkeys(_OF_THE_PROCESS, lambda *arguments: None),
     }
     for name in calls:

@@ -1,13 +1,16 @@
 """The random test of operations finds what impatient callers and short runs do to a replica with a planted bug."""
 
 import re
+from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
 
 from epaxos.cli.app import run
+from epaxos.errors import Unknown
 from epaxos.node.calls.retries import Retries
+from epaxos.node.embedding.plain_log_port import _Appender
 from epaxos.node.replica import Replica
 from tests.search.operations.embedded import short_runs, steps
 from tests.search.operations.seeds import run_seeds
@@ -42,6 +45,16 @@ def test_impatient_callers_find_a_wait_that_ignores_them(monkeypatch):
 
     monkeypatch.setattr(Replica, "barrier", barrier)
     assert "goes on after its caller has given up: barrier" in first_violation()
+
+
+def test_workers_find_shared_appends_that_are_acknowledged_without_a_result(monkeypatch):
+    async def append_all(self, commands, real=_Appender._append_all):
+        with suppress(Unknown):
+            await real(self, commands)
+
+    monkeypatch.setattr(_Appender, "_append_all", append_all)
+    monkeypatch.setitem(steps.STEPS, "serve a worker", (1_000, steps.STEPS["serve a worker"][1]))
+    assert "misses an acknowledged write" in first_violation()
 
 
 async def no_sweep(self, origin):

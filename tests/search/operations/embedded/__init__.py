@@ -10,6 +10,7 @@
 | `results` | large results |
 | `fetches` | half-full disks, crashes and power cuts during a fetch |
 | `callers` | callers that do not wait for each other, and give up |
+| `workers` | a program without a replica, which writes and follows through `connect` |
 | `short_runs` | a life of hundreds of short runs |
 | `host_faults` | no threads, another working directory, and a deleted data directory |
 | `bursts` | large writes on narrow links |
@@ -37,6 +38,7 @@ A seed draws:
   links; a lasting overload of a minority; full or hung disks; power cuts, in which the database loses commits
 - callers: of every method that waits; they overlap, and give up at any moment; a crowd at a site that starts before its
   peers; a hundred lists that are cancelled within a round trip
+- workers: of a plain log or an object; dozens of writes at once, and a follower, while a replica or the quorum fails
 - consumers: by a text, also past a damaged record; they follow the log or read it to its end, and move between replicas
 
 The model checks what a user would:

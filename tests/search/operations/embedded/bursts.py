@@ -4,11 +4,9 @@ Afterwards all sites must serve again in a time that is proportional to the byte
 all along.
 """
 
-import math
 from functools import partial
 from itertools import permutations
 from typing import Final
-from unittest.mock import patch
 
 import trio
 
@@ -24,11 +22,8 @@ CROSSINGS_MAX: Final = 5
 recovery, and so may its one retry."""
 MAJORITY_WITHIN_S: Final = 5
 """The longest write at a healthy majority. It allows for a broken link, a lease and a recovery, but for no backlog."""
-_incompressible = patch("epaxos.node.peers.links.FRAME_BYTES_MIN", math.inf)
-"""The spaces that fill the writes stand for data that does not compress."""
 
 
-@_incompressible
 async def send_a_burst(life: Life) -> None:
     """Narrow the links of one voter or of all, and let it write much at once. Its users repeat what fails."""
     life.slow = {}
@@ -60,7 +55,6 @@ async def send_a_burst(life: Life) -> None:
     await _drain(life, began_s, link_s, [sender])
 
 
-@_incompressible
 async def overload_a_minority(life: Life) -> None:
     """Narrow the links of a minority, and let the others write more than those carry. A second event may strike it.
 

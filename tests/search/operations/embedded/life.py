@@ -24,6 +24,7 @@ from tests.search.operations.first_write import watch_first_write
 from tests.search.operations.hosts import PROCESS, Host, Process, Release
 from tests.search.operations.ledger import demand
 from tests.search.operations.world import DELAYS_US, World
+from tests.support.filler import filler
 
 Propose = Callable[..., Awaitable[bytes]]
 
@@ -110,6 +111,7 @@ class Life(World):
     def _opening(self, process: Process) -> Callable[..., Any]:
         """Return the function with which a program opens its replica."""
         host, release, options = process.host, process.host.release, dict[str, Any](admin=True)
+        options["clients"] = self.machine is None
         if self.machine is not None and not process.may_fail:
             self.tell(f"  with {release}")
             on_work = staticmethod(partial(self._work, host))
@@ -187,18 +189,30 @@ class Life(World):
             PROCESS.reset(before)
 
     async def write(self, replica: epaxos.Replica, size_bytes: int = 0, propose: Propose | None = None) -> bool:
-        """Append a new item to some key, and return True. Spaces fill the command to that size. Raises as `propose`.
+        """Append a new item to some key, and return True. The command is filled to that size. Raises as `propose`.
 
         By default it calls `replica.propose`, with `retry_s` for every third item.
         """
+        if propose is None:
+            propose = partial(replica.propose, retry_s=25 if len(self.journal.sent) % 3 == 2 else None)
+        return await self._write_by(propose, size_bytes)
+
+    async def write_at_worker(self, worker: Any) -> bool:
+        """As `write`, through a handle of `connect`."""
+
+        async def append(command: bytes, *, writes: list[bytes]) -> bytes:
+            await worker.append(command, key=writes[0])
+            return b""
+
+        return await self._write_by(append, 0)
+
+    async def _write_by(self, propose: Propose, size_bytes: int) -> bool:
         journal, key = self.journal, self.noise.choice(KEYS)
         item = journal.new_item(key)
         self.sent_bytes += size_bytes
         after = next(reversed(journal.due(key)), "")
-        if propose is None:
-            propose = partial(replica.propose, retry_s=25 if len(journal.sent) % 3 == 0 else None)
         try:
-            result = (await propose(item.encode().ljust(size_bytes), writes=[key.encode()])).decode()  # as `append`
+            result = (await propose(filler(size_bytes, item.encode()), writes=[key.encode()])).decode()  # as `append`
         except epaxos.Rejected:
             check_alive()
             journal.rejected.add(item)
@@ -225,7 +239,7 @@ class Life(World):
 
     async def read_through_the_log(self, replica: epaxos.Replica, size_bytes: int) -> None:
         """Make a read of this size that takes a place in the log."""
-        await replica.read(KEYS[0].encode().ljust(size_bytes), reads=[key.encode() for key in KEYS])
+        await replica.read(filler(size_bytes, KEYS[0].encode()), reads=[key.encode() for key in KEYS])
 
     async def listing(self, replica: epaxos.Replica, key: str, *, stale: bool = False) -> Listing:
         """Return the items of a key. A plain log is read to its end."""

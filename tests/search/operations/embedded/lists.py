@@ -9,6 +9,7 @@ from epaxos.engine.apply.log_position import OFFSET_BITS
 from epaxos.machines.interface import DurableMachine
 from tests.search.operations.hosts import PROCESS
 from tests.search.operations.ledger import demand
+from tests.support.filler import head_of
 
 KEYS: Final = "ab"
 
@@ -18,14 +19,14 @@ Listing = Sequence[tuple[str, str]]
 
 def parse(command: bytes) -> tuple[str, int]:
     """Return the item of a command, and the size to which its result is filled."""
-    item, _, size_bytes = command.rstrip().decode().partition("+")
+    item, _, size_bytes = head_of(command).decode().partition("+")
     return item, int(size_bytes or 0)
 
 
 class Lists(epaxos.VersionedMachine):
     """A list for each key. The command `a17` appends that item to the list `a`, and the query `a` returns the list.
 
-    Spaces may fill either to any size. The command `a17+5000` asks for a result that spaces fill to 5,000 bytes.
+    Either may be the head of a `filler`. The command `a17+5000` asks for a result that spaces fill to 5,000 bytes.
     """
 
     on_work: Callable[[str], None] = staticmethod(lambda method: None)

@@ -3,6 +3,7 @@
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
 from itertools import cycle
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ from tests.search.operations.commands import Program
 from tests.search.operations.embedded.life import SERVES_WITHIN_S, Life, Propose
 from tests.search.operations.embedded.lists import KEYS, Listing
 from tests.search.operations.hosts import Host, Process, Release
+from tests.support.filler import filler, head_of
 
 OBJECTS_SHARE: Final = 0.15
 """The share of the seeds with a replicated object."""
@@ -52,6 +54,11 @@ class EditedBoard(Board):
         return f"{place} 1"
 
 
+async def _append(handle: Any, command: bytes, *, writes: list[bytes]) -> bytes:
+    item = head_of(command).decode()
+    return str(await handle.append(item[0], item, command)).encode()
+
+
 class ObjectLife(Life):
     """A life whose `machine` is the class of an object. Steps get the replicas of the handles."""
 
@@ -75,7 +82,8 @@ class ObjectLife(Life):
     def _opening(self, process: Process) -> Callable[..., Any]:
         @asynccontextmanager
         async def opening(*arguments: Any, **options: Any) -> AsyncIterator[epaxos.Replica]:
-            async with epaxos.replicate(cls, *arguments, timeout_s=SERVES_WITHIN_S / 3, **options) as handle:
+            options |= {"timeout_s": SERVES_WITHIN_S / 3, "clients": True}
+            async with epaxos.replicate(cls, *arguments, **options) as handle:
                 self.handles[replica := epaxos.replica_of(handle)] = handle
                 yield replica
 
@@ -91,16 +99,15 @@ class ObjectLife(Life):
 
     async def write(self, replica: epaxos.Replica, size_bytes: int = 0, propose: Propose | None = None) -> bool:
         """As `Life.write`."""
+        return await self._write_by(partial(_append, self.handles[replica]), size_bytes)
 
-        async def append(command: bytes, *, writes: list[bytes]) -> bytes:
-            item = command.rstrip().decode()
-            return str(await self.handles[replica].append(item[0], item, bytes(size_bytes))).encode()
-
-        return await super().write(replica, size_bytes, append)
+    async def write_at_worker(self, worker: Any) -> bool:
+        """As `Life.write_at_worker`."""
+        return await self._write_by(partial(_append, worker), 0)
 
     async def read_through_the_log(self, replica: epaxos.Replica, size_bytes: int) -> None:
         """As `Life.read_through_the_log`."""
-        await self.handles[replica].count(bytes(size_bytes))
+        await self.handles[replica].count(filler(size_bytes))
 
     async def listing(self, replica: epaxos.Replica, key: str, *, stale: bool = False) -> Listing:
         """As `Life.listing`."""

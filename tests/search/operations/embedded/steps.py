@@ -29,6 +29,7 @@ from tests.search.operations.embedded.positions import (
     retains_enough,
     settle_at,
 )
+from tests.search.operations.embedded.workers import serve_a_worker
 from tests.search.operations.hosts import Host, Release
 from tests.search.operations.ledger import demand
 from tests.search.operations.older import older_bootstrap
@@ -355,6 +356,7 @@ STEPS: Final[dict[str, tuple[int, Callable[[Life], Awaitable[None]]]]] = {
     "send a burst": (1, bursts.send_a_burst),
     "overload a minority": (1, bursts.overload_a_minority),
     "meet a crowd": (2, callers.meet_a_crowd),
+    "serve a worker": (8, serve_a_worker),
     "abandon lists": (2, callers.abandon_lists),
     "ask for large results": (2, results.ask_around_the_bounds),
     "flood with results": (2, flood_with_results),
@@ -383,7 +385,7 @@ _OF_RESULTS: Final = ("ask for large results", "flood with results")
 _OF_MACHINES: Final = ("deploy", "deploy a format", "roll back a format", "start old code", "forget the machine")
 _OF_OBJECTS: Final = (
     *("edit a method", "read for long", "miss a move", "restart", "fault", "replace a disk", "resize", "restore"),
-    *("switch the protocol", "add a read replica", "back up"),
+    *("switch the protocol", "add a read replica", "back up", "serve a worker"),
 )
 CHAINS: Final = {
     "5 voters": ("outlast a hung disk",),
@@ -403,6 +405,8 @@ def _kinds_of(life: Life) -> list[str]:
     unfit = ["edit a method"]
     if life.machine is None:
         unfit += _OF_MACHINES
+    else:
+        unfit.append("serve a worker")
     if life.machine is None or life.shrunk_by == 1 or life.page_bytes in SMALL_PAGES:  # or results would cost too much
         unfit += _OF_RESULTS
     return [each for each in STEPS if each not in unfit]
