@@ -51,14 +51,17 @@ class Ledger(epaxos.VersionedMachine):
         recent, last = self.recent.get(account, []), self.last(account)
         for event in recent:
             if event["request"] == request:
+                if event["asked"] != [amount, expected]:
+                    raise epaxos.Refused("this request id is that of another payment")
                 return event  # a repeat gets the first result, and changes nothing
         if expected not in (None, last["version"]):
             raise StaleVersion(f"the account is at version {last['version']}")
+        asked = [amount, expected]
         amount = booked(amount, self.version_in_force)
         if abs(amount) > 10**9 or last["balance"] + amount < 0:
             raise epaxos.Refused("the account would be overdrawn, or the amount is too large")
         event = {"account": account, "version": last["version"] + 1, "request": request, "site": site}
-        event |= {"amount": amount, "balance": last["balance"] + amount}
+        event |= {"asked": asked, "amount": amount, "balance": last["balance"] + amount}
         self.recent[account] = [*recent[-REMEMBERED:], event]
         self.unsent.setdefault(account, []).append(event)
         return event

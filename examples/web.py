@@ -2,7 +2,6 @@
 
 import atexit
 import os
-import uuid
 from contextlib import ExitStack
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -16,7 +15,7 @@ desk = stack.enter_context(epaxos.connect(Desk, "cluster.toml", near=os.environ[
 
 
 def app(environ: WSGIEnvironment, respond: StartResponse) -> list[bytes]:
-    request_id = environ.get("HTTP_IDEMPOTENCY_KEY") or str(uuid.uuid4())
+    request_id = environ.get("HTTP_IDEMPOTENCY_KEY")
     try:
         status, body = "200 OK", str(desk.draw(environ["PATH_INFO"][1:], request_id))
     except epaxos.Rejected as error:  # it had no effect

@@ -2,4 +2,5 @@
 
 A program declares its class (`replicated`), and calls it through a handle (`proxy`). `caller` proposes each call, and
 `machine` applies it. `values` and `encoding/` turn values into bytes, and `releases/` deploys a changed class.
+`service/` has requests, tasks and projections.
 """

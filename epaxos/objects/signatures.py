@@ -44,7 +44,7 @@ def _default(value: Any, codec: Codec) -> str | None:
     """Return a text that is equal in two releases if their defaults are, or None if there is no default."""
     if value is Parameter.empty:
         return None
-    if type(value) in SCALARS and len(text := repr(value)) <= DEFAULT_CHARS_MAX:
+    if type(value) in SCALARS and (text := _short_text(value)):
         return text
     form = codec.forms.get(type(value))
     name = type(value).__name__ if form is None else form.name
@@ -52,6 +52,13 @@ def _default(value: Any, codec: Codec) -> str | None:
         with suppress(TypeError, ValueError):
             return f"{name} {codec.digest(value):x}"
     return name
+
+
+def _short_text(scalar: Any) -> str:
+    """Return the `repr` of a scalar if it is short, or else an empty text."""
+    if type(scalar) is int and scalar.bit_length() > 4 * DEFAULT_CHARS_MAX:  # `repr` refuses a huge number
+        return ""
+    return text if len(text := repr(scalar)) <= DEFAULT_CHARS_MAX else ""
 
 
 @functools.lru_cache(maxsize=1024)
@@ -85,6 +92,12 @@ def arguments_of(
             with suppress(ValueError, SyntaxError):
                 found[name] = ast.literal_eval(value)
     return found
+
+
+def is_default(made: bytes, name: str, value: Any) -> bool:
+    """True if a value is the default of a parameter in the signature `made`, and that is a short scalar."""
+    text = _decode(made).parameters[name].default
+    return text is not Parameter.empty and type(value) in SCALARS and _short_text(value) == text
 
 
 def difference(made: bytes, run: bytes, args: Sequence[Any], kwargs: Mapping[str, Any], codec: Codec) -> str:

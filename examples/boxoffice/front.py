@@ -3,16 +3,18 @@
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Annotated
 
 import projection
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Header, Request
 from fastapi.responses import JSONResponse
-from office import Booking, BoxOffice, Unavailable
+from office import BoxOffice, Order, Unavailable
 
 import epaxos
 
 SITE = os.environ["SITE"]
-CODES = {Unavailable: 409, epaxos.Rejected: 503, TimeoutError: 503, epaxos.Unknown: 504}
+CODES = {Unavailable: 409, epaxos.Refused: 422, epaxos.Rejected: 503, TimeoutError: 503, epaxos.Unknown: 504}
+Key = Annotated[str | None, Header(alias="Idempotency-Key")]
 office: BoxOffice
 
 
@@ -32,15 +34,15 @@ app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys(CODES, failed)
 
 
 @app.put("/holds/{seat}")
-def hold(seat: str, guest: str) -> Booking:
-    return office.hold(seat, guest)
+def hold(seat: str, guest: str, key: Key = None) -> Order:
+    return office.hold(seat, guest, key)
 
 
 @app.put("/sales/{seat}")
-def buy(seat: str, guest: str) -> Booking:
-    return office.buy(seat, guest)
+def buy(seat: str, guest: str, key: Key = None) -> Order:
+    return office.buy(seat, guest, key)
 
 
 @app.get("/guests/{guest}")
-def seats(guest: str) -> list[str]:
-    return projection.seats_of(office, f"{SITE}.db", guest)
+def orders(guest: str) -> list[Order]:
+    return projection.orders_of(office, f"{SITE}.db", guest)

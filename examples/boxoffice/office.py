@@ -1,11 +1,10 @@
 """The state of a box office, and its rules. Each site runs it: `epaxos run office:BoxOffice CA --data CA`."""
 
-from dataclasses import dataclass
-from datetime import datetime, timedelta
+from dataclasses import dataclass, replace
 
 import epaxos
 
-HOLD = timedelta(minutes=10)
+HOLD_S = 600
 
 
 class Unavailable(Exception):
@@ -13,34 +12,50 @@ class Unavailable(Exception):
 
 
 @dataclass(frozen=True)
-class Booking:
-    seat: str
+class Order:
+    id: str
     guest: str
-    held_until: datetime | None  # None once the seat is sold
+    seat: str
+    status: str  # held, then expired or paying, then sold or declined
 
 
 class BoxOffice(epaxos.Replicated):
     def __init__(self) -> None:
-        self.bookings: dict[str, Booking] = {}
+        self.orders: dict[str, Order] = {}
+        self.latest: dict[str, str] = {}  # seat -> the id of its latest order
+        self.tasks = epaxos.ReplicatedTasks()
 
     @epaxos.reads
-    def booking(self, seat: str) -> Booking | None:
-        found = self.bookings.get(seat)
-        has_expired = found and found.held_until and found.held_until <= epaxos.now()
-        return None if has_expired else found
+    def is_free(self, seat: str) -> bool:
+        return seat not in self.latest or self.orders[self.latest[seat]].status in ("expired", "declined")
 
-    @epaxos.writes
-    def hold(self, seat: str, guest: str) -> Booking:
-        booking = self.booking(seat) or Booking(seat, guest, epaxos.now() + HOLD)
-        if booking.guest != guest:
-            raise Unavailable(f"another guest has {seat}")
-        self.bookings[seat] = booking
-        return booking
+    @epaxos.writes(once=("guest", "key"), keep_s=3600)
+    def hold(self, seat: str, guest: str, key: str | None) -> Order:
+        if not self.is_free(seat):
+            raise Unavailable(f"{seat} is taken")
+        order = Order(str(epaxos.uuid()), guest, seat, "held")
+        self.orders[order.id] = order
+        self.latest[seat] = order.id
+        self.tasks.put(("expire", order.id), delay_s=HOLD_S)
+        return order
 
-    @epaxos.writes
-    def buy(self, seat: str, guest: str) -> Booking:
-        booking = self.booking(seat)
-        if booking is None or booking.guest != guest:
+    @epaxos.writes(once=("guest", "key"), keep_s=3600)
+    def buy(self, seat: str, guest: str, key: str | None) -> Order:
+        order = self.orders.get(self.latest.get(seat, ""))
+        if order is None or (order.guest, order.status) != (guest, "held"):
             raise Unavailable(f"{guest} does not hold {seat}")
-        self.bookings[seat] = Booking(seat, guest, None)
-        return self.bookings[seat]
+        self.tasks.put(("charge", order.id))
+        return self._move(order.id, "held", "paying")
+
+    @epaxos.writes
+    def expire(self, order_id: str) -> Order:
+        return self._move(order_id, "held", "expired")
+
+    @epaxos.writes
+    def settle(self, order_id: str, is_paid: bool) -> Order:
+        return self._move(order_id, "paying", "sold" if is_paid else "declined")
+
+    def _move(self, order_id: str, before: str, after: str) -> Order:
+        if self.orders[order_id].status == before:  # a task may run twice, and a timer after the sale
+            self.orders[order_id] = replace(self.orders[order_id], status=after)
+        return self.orders[order_id]

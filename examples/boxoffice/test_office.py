@@ -3,10 +3,11 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import clerk
 import projection
-import pytest
-from office import BoxOffice, Unavailable
+from office import BoxOffice
 
+import epaxos
 from epaxos.testing import cluster
 
 
@@ -14,17 +15,14 @@ def test_a_hold_outlives_its_region_and_expires(tmp_path: Path) -> None:
     path = str(tmp_path / "VA.db")
     with projection.open_db(path):  # create the tables before two threads use them
         pass
-    with ThreadPoolExecutor() as threads, cluster(BoxOffice) as sites:  # the cluster's end ends the projection
+    with ThreadPoolExecutor() as threads, cluster(BoxOffice) as sites:  # the cluster's end ends both programs
         ca, va = sites.replicas["CA"], sites.replicas["VA"]
-        projecting = threads.submit(projection.run, va, path)
-        ca.hold("A1", "ann")
+        programs = threads.submit(projection.run, va, path), threads.submit(clerk.run, va, lambda order_id: True)
+        held = ca.hold("A1", "ann", "key 1")
         sites.stop("CA")
-        with pytest.raises(Unavailable):
-            va.hold("A1", "bob")
+        assert va.hold("A1", "ann", "key 1") == held
         sites.advance(minutes=11)
-        va.hold("A1", "bob")
-        sold = va.buy("A1", "bob")
-        assert projection.seats_of(va, path, "bob") == ["A1"]
-        sites.replace_disk("CA")
-        assert sites.replicas["CA"].booking("A1") == sold
-    projecting.result()
+        epaxos.until(va.is_free, "A1")
+        assert [order.status for order in projection.orders_of(va, path, "ann")] == ["expired"]
+    for program in programs:
+        program.result()

@@ -1,4 +1,4 @@
-"""`save_state`, which writes a machine's state as a backup, so that `restore` can start a cluster with it."""
+"""Writes a machine's state as a backup, so that `restore` can start a cluster with it."""
 
 import time
 from contextlib import closing
@@ -10,21 +10,15 @@ from epaxos.engine.sessions.session_table import Sessions
 from epaxos.engine.snapshot.parts import checksum, packed_parts
 from epaxos.errors import StorageError
 from epaxos.machines.hosted import HostedMachine
-from epaxos.machines.interface import StateMachine, has_snapshots
+from epaxos.machines.interface import StateMachine
 from epaxos.machines.spool import Spool
 from epaxos.messages import MAX_PART_BYTES
-from epaxos.node.backup.file import Draft, Manifest, Progress, encode, quiet
+from epaxos.node.backup.file import Draft, Manifest, Progress, encode
 from epaxos.storage.identity import NEWEST_VERSION
 
 
-def save_state(machine: StateMachine, path: str | Path, *, progress: Progress | None = None) -> dict[str, Any]:
-    """Write the state of a machine that no replica runs as a backup, from which `restore` makes a cluster. It blocks.
-
-    Return the fields of `epaxos inspect FILE --json`. Raises ConfigError, StorageError, and what the machine raises.
-    """
-    if not isinstance(machine, StateMachine) or not has_snapshots(machine):
-        raise TypeError(f"machine is a StateMachine with `save` and `load`, not {machine!r}")
-    path, progress = Path(path), progress or quiet
+def save_machine(machine: StateMachine, path: Path, progress: Progress) -> dict[str, Any]:
+    """Do the work of `epaxos.save_state`, for a state machine."""
     with closing(Draft(path)) as draft:
         parts = Spool(path.absolute().parent)  # spool the parts: the manifest with their checksum comes first
         try:

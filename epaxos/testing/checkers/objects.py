@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import cbor2
 
 from epaxos.machines.object_commands import SEED_BYTES, Header, command_of
-from epaxos.objects.encoding.type_forms import BUILT_IN, BUILT_IN_FORMS, RECORD, REFERENCE, SCALARS
+from epaxos.objects.encoding.canonical import canonical
 from epaxos.objects.machine import ObjectMachine
 from epaxos.objects.method import Method
 from epaxos.objects.outcomes import result_of
@@ -21,7 +21,6 @@ from epaxos.storage.identity import NEWEST_VERSION
 _BEGAN_MS: Final = 1_800_000_000_000
 _STEP_MS: Final = (-2_000, 10_000)
 """The least and the most by which the time of a call is after that of the call before."""
-_WIDTHS: Final = {form.name: form.width for form in BUILT_IN_FORMS.values()}
 
 
 class SortingMachine(ObjectMachine):
@@ -32,30 +31,10 @@ class SortingMachine(ObjectMachine):
         self.stored.is_legacy = False
 
     def apply(self, command: bytes) -> bytes:
-        return _canonical(_sorted(cbor2.loads(super().apply(command))))
+        return canonical(cbor2.loads(super().apply(command)))
 
     def _admit(self, header: Header | None, calls: list[list[Any]]) -> None:
         pass
-
-
-def _canonical(plain: Any) -> bytes:
-    return cbor2.dumps(plain, canonical=True)
-
-
-def _sorted(plain: Any) -> Any:
-    if type(plain) in SCALARS:
-        return plain
-    if isinstance(plain, list | tuple):
-        return [_sorted(item) for item in plain]
-    if not isinstance(plain, cbor2.CBORTag):
-        return {key: _sorted(item) for key, item in plain.items()}
-    if plain.tag == REFERENCE:
-        return plain
-    name, *items = _sorted(plain.value)
-    if width := 2 if plain.tag == RECORD else _WIDTHS[name] if plain.tag == BUILT_IN else 0:
-        groups = sorted((items[at : at + width] for at in range(0, len(items), width)), key=_canonical)
-        items = [item for group in groups for item in group]
-    return cbor2.CBORTag(plain.tag, [name, *items])
 
 
 class Recorded(NamedTuple):

@@ -35,7 +35,8 @@ def frozen(cls, *, is_legacy=False, **attributes):
 
 
 def loaded(cls, snapshot):
-    return vars(epaxos.state_of(cls, snapshot))
+    (state := ObjectState(cls)).load(snapshot)
+    return vars(state.object)
 
 
 def compared(snapshot):

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+import epaxos
 from epaxos.testing import check_machine, cluster
 
 Made = tuple[bytes, list[bytes], list[bytes]]
@@ -89,6 +90,8 @@ def test_each_payment_is_booked_and_mailed_once(repository, monkeypatch):
             first = await example.pay(sites.replicas["CA"], "alice", 100, "r1")
             await sites.stop("CA")
             assert await example.pay(sites.replicas["VA"], "alice", 100, "r1") == first
+            with pytest.raises(epaxos.Refused, match="another payment"):
+                await example.pay(sites.replicas["VA"], "alice", 5, "r1")
             with pytest.raises(example.StaleVersion):
                 await example.pay(sites.replicas["VA"], "alice", -30, "r2", expected=0)
             await example.pay(sites.replicas["VA"], "alice", -30, "r2", expected=1)
