@@ -8,13 +8,12 @@ from typing import Any, Final, overload
 import trio
 
 from epaxos.client.log import AsyncLogHandle, LogHandle, RemoteLog, Worker, key_words
-from epaxos.engine.log.texts import TextReader
+from epaxos.engine.log.texts import TextReader, text_before
 from epaxos.errors import LogTruncated, Rejected
 from epaxos.node.calls.retries import check_seconds
 from epaxos.node.embedding.foreign import SyncReplica
 from epaxos.node.embedding.lag import IsGiven, is_any, mark_if_behind
 from epaxos.node.replica import Replica
-from epaxos.objects.changes import position_before
 from epaxos.objects.proxy import Proxy, has_calls, replica_of
 from epaxos.objects.replicated import Replicated
 
@@ -95,7 +94,7 @@ class _Wait:
         if not isinstance(saved, str):
             raise TypeError(f'`saved` must return a position, or "" for the start, not {saved!r}')
         entry, is_within, _ = saved.partition(".")
-        saved = position_before(entry) if is_within else entry
+        saved = text_before(entry) if is_within else entry
         TextReader(saved, self._key)  # it raises the ValueError of `Replica.log`
         self._end_s = self._end_s or trio.current_time() + self._timeout_s
         with trio.move_on_at(self._end_s):

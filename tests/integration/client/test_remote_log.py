@@ -1,5 +1,7 @@
 """The log over `connect` in virtual time: `append`, `log` and `caught_up`, through faults and for users."""
 
+import itertools
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
@@ -20,8 +22,9 @@ from epaxos.node.config.security import Secret, UserConfig
 from epaxos.node.embedding import admin_port, consumer_port, plain_log_port
 from epaxos.node.embedding.log_pages import RemotePage
 from epaxos.packing import cut_packed
-from epaxos.runtime import cbor
+from epaxos.runtime import cbor, system
 from epaxos.testing.virtual.cluster import VirtualCluster, open_cluster
+from epaxos.testing.virtual.network import Wire, stream_pair
 from tests.conftest import MakeConfig
 from tests.support.cases import slow_except
 from tests.support.client_ports import Ports
@@ -193,8 +196,9 @@ async def test_consumer_reads_what_its_near_replica_lacks_at_another(autojump_cl
         ("CA", "VA IR", [0, None, 2]),
     ],
 )
+@pytest.mark.parametrize("reconnects", [False, True])
 async def test_consumer_of_all_keys_gets_past_a_damaged_entry(
-    autojump_clock: MockClock, sites: Sites, damaged: str, short: str, expected: list[int | None]
+    autojump_clock: MockClock, sites: Sites, damaged: str, short: str, expected: list[int | None], reconnects: bool
 ) -> None:
     cluster = sites.cluster
     for name in short.split():
@@ -210,16 +214,221 @@ async def test_consumer_of_all_keys_gets_past_a_damaged_entry(
         await damage(cluster, name, 1)
     position = ""
     found: dict[int | None, None] = {}
-    async with sites.worker() as log:
+    async with sites.worker() as lasting:
         for _ in range(5):
-            try:
-                async for entry in log.log(position, follow=False):
-                    found[int(entry.payload[1:-1])] = None
-                break
-            except LogTruncated as error:
-                found |= {} if error.only_repeats else {None: None}
-                position = error.first
+            async with sites.worker() if reconnects else nullcontext(lasting) as log:
+                try:
+                    async for entry in log.log(position, follow=False):
+                        found[int(entry.payload[1:-1])] = None
+                    break
+                except LogTruncated as error:
+                    found |= {} if error.only_repeats else {None: None}
+                    position = error.first
     assert [*found] == expected
+
+
+async def refusal_after(log: Any, count: int) -> LogTruncated:
+    """Return the error that a consumer of all keys gets after so many entries."""
+    entries = log.log()
+    await payloads(entries, count)
+    with pytest.raises(LogTruncated) as raised:
+        await anext(entries)
+    return raised.value
+
+
+async def test_offer_counts_although_its_replica_has_damage_after_the_next_checkpoint(
+    autojump_clock: MockClock, sites: Sites
+) -> None:
+    cluster = sites.cluster
+    for number in range(3):
+        await cluster.replicas["CA"].append(b"<%d>" % number, key=b"k")
+        if number == 1:
+            await cluster.replicas["CA"].snapshot(fresh=True)
+    for name, number in ("CA", 1), ("VA", 2), ("IR", 1):
+        await damage(cluster, name, number)
+    async with sites.worker() as log:
+        offer = await refusal_after(log, 1)
+        assert offer.only_repeats and await payloads(log.log(offer.first), 2) == [b"<0>", b"<1>"]
+
+
+async def test_offer_of_0_14_0_hides_that_the_near_replica_lacks_an_entry(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def naming_no_disk(replica: epaxos.Replica, refusal: LogTruncated) -> LogTruncated:
+        return refusal
+
+    monkeypatch.setattr(consumer_port, "_offer", naming_no_disk)
+    for number in range(3):
+        await sites.cluster.replicas["CA"].append(b"<%d>" % number, key=b"k")
+    await damage(sites.cluster, "CA", 1)
+    async with sites.worker() as log:
+        assert (await refusal_after(log, 1)).only_repeats
+
+
+@pytest.mark.parametrize("follows", [True, False])
+async def test_consumer_returns_to_its_near_replica_at_a_checkpoint(
+    autojump_clock: MockClock, sites: Sites, follows: bool
+) -> None:
+    async def step(number: int) -> None:
+        nonlocal entries
+        await va.append(b"%d" % number, key=b"k")
+        await va.snapshot(fresh=True)
+        await va.append(b"%d again" % number, key=b"k")
+        if follows:
+            found = await payloads(entries, 2)
+        else:
+            entries = log.log(entries.position, follow=False)
+            found = [entry.payload async for entry in entries]
+        assert found == [b"%d" % number, b"%d again" % number]
+
+    va = sites.cluster.replicas["VA"]
+    await sites.cluster.stop("CA")
+    async with sites.worker() as log:
+        entries = log.log()
+        await step(0)
+        await sites.start("CA")
+        await trio.sleep(20)  # the client probes its near replica
+        await step(1)
+        near = Position.parse(await sites.cluster.replicas["CA"].position())
+        assert Position.parse(entries.position).scope == near.scope
+
+
+async def test_follower_whose_near_replica_lacks_the_log_gets_each_entry_once(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumer_port, "PAGE_BYTES", 1)
+    cluster = sites.cluster
+    await cluster.stop("CA")
+    cluster.files["CA"] = replace(cluster.config, limits=replace(cluster.config.limits, log_bytes=0))
+    await sites.start("CA")
+    sent = [b"%d" % number for number in range(12)]
+    for payload in sent:
+        await cluster.replicas["CA"].append(payload, key=b"k")
+        if int(payload) % 2:
+            await cluster.replicas["CA"].snapshot(fresh=True)
+            await trio.sleep(3)
+    third = [entry async for entry in cluster.replicas["VA"].log(follow=False)][2]
+    async with sites.worker() as log:
+        await log.append(b"last", key=b"k")
+        assert await payloads(log.log(), 13) == [*sent, b"last"]
+        naming_an_earlier_checkpoint = Position.parse(third.position)._replace(checkpoint=0).text
+        assert await payloads(log.log(naming_an_earlier_checkpoint), 10) == [*sent[3:], b"last"]
+
+
+async def first_outcomes(log: Any, keys: list[bytes]) -> list[bytes | Rejected]:
+    """Follow each key at once. Return the first payload or error of each follower, which then goes on waiting."""
+
+    async def follow(key: bytes) -> None:
+        try:
+            async for entry in log.log(key=key):
+                found[key] = entry.payload
+        except Rejected as error:
+            found.setdefault(key, error)
+
+    found: dict[bytes, bytes | Rejected] = {}
+    async with trio.open_nursery() as nursery:
+        for key in keys:
+            nursery.start_soon(follow, key)
+        await until(lambda: len(found) == len(keys))
+        nursery.cancel_scope.cancel()
+    return [found[key] for key in keys]
+
+
+async def test_many_followers_connect_although_handshakes_share_a_processor(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(address: Any) -> trio.abc.Stream:
+        under_way.append(address)
+        try:
+            await trio.lowlevel.checkpoint()
+            await trio.sleep(0.2 * len(under_way))
+        finally:
+            under_way.pop()
+        return await sites.ports.connect(address)
+
+    under_way: list[Any] = []
+    keys = [b"%d" % number for number in range(60)]
+    monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", connect)
+    await sites.cluster.replicas["CA"].propose_many([(key, [key]) for key in keys])
+    async with sites.worker(timeout_s=5) as log:
+        assert await first_outcomes(log, keys) == keys
+
+
+async def test_followers_that_have_queued_for_long_go_on_after_a_dial_has_failed(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(address: Any) -> trio.abc.Stream:
+        await trio.sleep(2)
+        if next(dials) == 4 * lines.DIALS_MAX:
+            raise ConnectionResetError
+        return await sites.ports.connect(address)
+
+    dials = itertools.count()
+    keys = [b"%d" % number for number in range(6 * lines.DIALS_MAX)]
+    async with running(make_config(1), monkeypatch) as sites:
+        monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", connect)
+        await sites.cluster.replicas["CA"].propose_many([(key, [key]) for key in keys])
+        async with sites.worker(timeout_s=5) as log:
+            assert await first_outcomes(log, keys) == keys
+
+
+async def test_followers_leave_a_silent_replica_together(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(address: Any) -> trio.abc.Stream:
+        dialled.append(address)
+        return await sites.ports.connect(address)
+
+    dialled: list[Any] = []
+    keys = [b"%d" % number for number in range(5 * lines.DIALS_MAX)]
+    monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", connect)
+    await sites.cluster.replicas["CA"].propose_many([(key, [key]) for key in keys])
+    await sites.cluster.stop("CA")
+    async with sites.worker() as log:
+        assert await first_outcomes(log, keys) == keys
+    assert dialled.count(sites.cluster.config.replica("CA").client) == lines.DIALS_MAX
+
+
+async def test_follower_beyond_the_limit_of_connections_gets_an_error(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(1)
+    keys = [b"%d" % number for number in range(12)]
+    async with running(replace(config, limits=replace(config.limits, connections=8)), monkeypatch) as sites:
+        await sites.cluster.replicas["CA"].propose_many([(key, [key]) for key in keys])
+        async with sites.worker(timeout_s=8) as log:
+            with trio.fail_after(60):
+                found = await first_outcomes(log, keys)
+    assert {type(each) for each in found} == {bytes, Rejected}
+
+
+async def test_follower_on_a_narrow_link_gets_a_page_that_takes_long(
+    autojump_clock: MockClock, sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(address: Any) -> trio.abc.Stream:
+        mine, theirs = stream_pair(narrow, narrow)
+        sites.ports.open[address].calls.send_nowait(theirs)
+        return mine
+
+    narrow = Wire()
+    narrow.bytes_per_s = 20_000
+    narrow.window_bytes = 1 << 14
+    payload = Random(0).randbytes(round(3 * admin_port.REQUEST_S * narrow.bytes_per_s))
+    monkeypatch.setitem(epaxos.Client.__init__.__kwdefaults__, "connect", connect)
+    await sites.cluster.replicas["CA"].append(payload, key=b"k")
+    async with sites.worker() as log:
+        assert await payloads(log.log(), 1) == [payload]
+
+
+@pytest.mark.skipif(not system.IS_LINUX, reason="needs Linux")
+async def test_kernel_queues_only_a_piece_of_a_reply(sites: Sites, autojump_clock: MockClock) -> None:
+    port = admin_port.AdminPort(sites.cluster.replicas["CA"].dispatcher.driver, is_embedded=True)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        socket.create_connection(server.getsockname()).close()
+        with server.accept()[0] as accepted:
+            async with trio.SocketStream(trio.socket.from_stdlib_socket(accepted.dup())) as stream:
+                await port.serve(stream)
+            assert accepted.getsockopt(socket.IPPROTO_TCP, system.TCP_NOTSENT_LOWAT) == admin_port.PIECE_BYTES
 
 
 async def test_concurrent_loads_take_turns_on_few_connections(
