@@ -3,6 +3,7 @@
 import csv
 import io
 import math
+import os
 import re
 import time
 from collections import Counter
@@ -145,12 +146,13 @@ def _text(path: Path) -> str:
     data = bytearray()
     lines = 0
     with path.open("rb") as file:
+        size_bytes = os.fstat(file.fileno()).st_size  # a pipe has none, and a large file must not fill the memory first
         while chunk := file.read(_CHUNK_BYTES):
             data += chunk
             lines += chunk.count(b"\n") or chunk.count(b"\r")
             if data.startswith(ZIP):
                 raise ConfigError("a workbook or an archive: save the table as CSV")
-            if lines > COMMANDS_MAX + _TITLES_WITHIN or len(data) > BYTES_MAX:
+            if lines > COMMANDS_MAX + _TITLES_WITHIN or max(len(data), size_bytes) > BYTES_MAX:
                 raise ConfigError(
                     f"a trace has at most {COMMANDS_MAX:,} rows and {BYTES_MAX:,} bytes: replay a part of it"
                 )

@@ -4,6 +4,7 @@ import csv
 import json
 import subprocess
 import sys
+import tracemalloc
 from collections import Counter
 from itertools import chain
 from pathlib import Path
@@ -302,3 +303,15 @@ def test_the_example_makes_a_trace_from_logs():
         ],
         "VA": [Arrival(100_000, b"account:a%20b%2Cc", False)],
     }
+
+
+def test_oversized_file_is_refused_before_it_fills_the_memory(tmp_path):
+    with (path := tmp_path / "trace.csv").open("wb") as file:
+        file.truncate(user_trace.BYTES_MAX + 1)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ConfigError, match="replay a part of it"):
+            user_trace._text(path)
+        assert tracemalloc.get_traced_memory()[1] < user_trace.BYTES_MAX // 10
+    finally:
+        tracemalloc.stop()

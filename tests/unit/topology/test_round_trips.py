@@ -484,3 +484,8 @@ def test_a_table_loads_whose_sources_are_other_regions_than_its_targets(
     with pytest.warns(ConfigWarning, match="from itself") if diagonal == "4" else nullcontext():
         assert read(text, source, "Frankfurt", target).between_us(source, target) == row[2] * 1_000
         assert len(read(text).sites) == 4
+
+
+def test_too_many_sites_are_refused_before_their_spellings_are_compared(monkeypatch):
+    monkeypatch.setattr("epaxos.topology.round_trips._refuse_two_spellings", lambda *_: pytest.fail("it takes hours"))
+    assert refused("".join(f"probe{at},target{at},72\n" for at in range(200))).startswith("400 sites: at most 64")
