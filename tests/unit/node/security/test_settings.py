@@ -141,6 +141,28 @@ def test_peer_key_in_a_file_is_read_and_checked_only_where_it_is_used(
         assert ("at least 32" in capsys.readouterr().err) == bool(code)
 
 
+@pytest.mark.parametrize(("text", "is_padded"), [("{} \n", True), ("\t{}", True), ("{0} {0}\r\n", False)])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "secret = FILE",
+        "peer_key = FILE",
+        'password = "a"\nnext_password = FILE',
+        "login = { password = FILE }",
+        'user = [{ name = "a", role = "read", password = FILE }]',
+    ],
+)
+def test_config_check_names_a_secret_with_white_space_at_an_end(
+    tmp_path, cluster_text, capsys, setting, text, is_padded
+):
+    (file := tmp_path / "cluster.toml").write_text(setting.replace("FILE", '{ file = "word" }') + "\n" + cluster_text())
+    (tmp_path / "word").write_text(text.format("4711" * 8))
+    assert run(["config", "check", str(file)]) == 0
+    said = capsys.readouterr().err
+    assert ("white space" in said) == is_padded
+    assert "47114711" not in said
+
+
 def test_a_password_in_a_pipe_is_read_once(cluster_text: ClusterText) -> None:
     reading, writing = os.pipe()
     os.write(writing, b"98765\n")
