@@ -4,7 +4,8 @@
     python -m tests.search memory 7 --real
 
 A seed draws a protocol, one to five voters of unequal size, how full they are, and one event: large commands, scripts,
-transactions, writes during a snapshot, or many names of keys. It checks:
+transactions, writes during a snapshot, many names of keys, or a race in which one site renames or grows a key while
+another reads or copies it. It checks:
 
     alive     No replica needs more memory than it has.
     whole     Each transaction has all of its effects or none, as its reply says.

@@ -21,6 +21,8 @@ REPORT = """local rows = {}
 for n = 1, tonumber(ARGV[1]) do rows[n] = {} end
 redis.call('SMOVE', KEYS[1], KEYS[2], '1')
 return redis.call('ZUNIONSTORE', KEYS[3], 1, KEYS[1])"""
+RENAME = "return redis.call('RENAME', KEYS[1], KEYS[2])"
+CALL = "return redis.call(unpack(ARGV))"
 GARBAGE = "local text = 'x' while true do text = text .. text end return redis.call('GET', KEYS[1])"
 COLLECTIONS = {
     "zset": (250, lambda numbers: [("ZADD", "model", *(each for each in numbers for _ in range(2)))]),
@@ -30,6 +32,16 @@ COLLECTIONS = {
     "stream": (130, lambda numbers: [("XADD", "model", "*", "n", each) for each in numbers]),
 }
 """type -> the memory of an element, and the commands that add these elements to the key `model`."""
+ADDING = {"zset": "ZADD", "hash": "HSET", "set": "SADD", "list": "RPUSH", "stream": "XADD"}
+READS = {
+    "string": ("GET", "raced"),
+    "zset": ("ZRANGE", "raced", 0, -1, "WITHSCORES"),
+    "hash": ("HGETALL", "raced"),
+    "set": ("SMEMBERS", "raced"),
+    "list": ("LRANGE", "raced", 0, -1),
+    "stream": ("XRANGE", "raced", "-", "+"),
+}
+"""type -> the command that reads the whole key `raced`."""
 PAGE_BYTES = 500_000
 
 
@@ -149,7 +161,72 @@ class Load:
         if found != (none if _is_error(reply) else all_) or (isinstance(reply, list) and any(map(_is_error, reply))):
             raise Broken(f"a transaction is cut: begun, orders, archive and ended are {found} after {str(reply)[:200]}")
 
+    async def _make_long_model(self, kind, size_bytes):
+        """As `_make_model`, with long elements, so that a reply is about as large as the value."""
+        if kind == "string":
+            await self._ask(self._richest, [("SETBIT", "model", 8 * size_bytes, 1)])
+            return
+        for at in range(size_bytes // 50_000):
+            word = b"%50000d" % at
+            words = {"zset": (at, word), "hash": (at, word), "stream": ("*", "n", word)}.get(kind, (word,))
+            await self._ask(self._richest, [(ADDING[kind], "model", *words)])
+
+    async def _race(self, make_commands):
+        """One site makes the key `raced` large, and another sends `make_commands(kind)` before it has seen that."""
+        rng = self._rng
+        kind = rng.choice(list(READS))
+        size_bytes = self._unit_bytes // rng.choice((10, 16, 32))
+        await self._make_long_model(kind, size_bytes)
+        await self._fill(spare=0.1)
+        moves = [("RENAME", "model", "raced"), ("EVAL", RENAME, 2, "model", "raced"), ("COPY", "model", "raced")]
+        moves += [("SETBIT", "raced", 8 * size_bytes, 1)] * (kind == "string")
+        for number, way in enumerate(rng.sample(("pipeline", "transaction", "script", "session"), 3)):
+            mover, taker = rng.sample(self._sites.names * (1 + (len(self._sites.names) == 1)), 2)
+            move = rng.choice(moves)
+            commands = make_commands(kind)
+            pipeline = await self._wrap(way, taker, [move, *commands] if mover == taker else commands, f"mark:{number}")
+            async with trio.open_nursery() as nursery:
+                if mover != taker:
+                    nursery.start_soon(self._ask, mover, [move])
+                replies = await self._ask(taker, pipeline, rng.uniform(0.021, 0.039))
+            if way == "transaction":
+                await self._check_whole(mover, f"mark:{number}", replies[-1])
+            await self._until_taken(mover, "DEL", *(f"copy:{at}" for at in range(len(commands))))
+            await self._ask(mover, [("RENAMENX", "raced", "model"), ("DEL", "raced")])
+            await trio.sleep(0.1)
+
+    async def _wrap(self, way, name, commands, mark):
+        """Return the pipeline that sends commands to a site in this way. A transaction also sets the key `mark`."""
+        if way == "transaction":
+            return [("MULTI",), ("SET", mark, 1), *commands, ("EXEC",)]
+        if way == "script":
+            return [each if each[0] == "EVAL" else ("EVAL", CALL, 1, "raced", *each) for each in commands]
+        if way == "session":
+            (handle,) = await self._ask(name, [("EPAXOS", "SESSION", "OPEN")])
+            return [("EPAXOS", "CALL", handle, number, 0, *each) for number, each in enumerate(commands, 1)]
+        return commands
+
+    async def _check_whole(self, name, mark, reply):
+        """Check that a transaction which sets `mark` has all of its effects or none."""
+        (found,) = await self._ask(name, [("EXISTS", mark)])
+        if str(reply)[:7] == "UNKNOWN" or _is_error(found):
+            return
+        if found == _is_error(reply) or (isinstance(reply, list) and "memory" in str([*filter(_is_error, reply)])):
+            raise Broken(f"a transaction is cut: its first key exists {found} times after {str(reply)[:200]}")
+
     # -- the events
+
+    async def reads_race(self):
+        await self._race(lambda kind: [READS[kind]] * self._rng.choice((4, 12, 24)))
+
+    async def copies_race(self):
+        def copies(kind):
+            verb = {"set": "SUNIONSTORE", "zset": "ZRANGESTORE"}.get(kind) if self._rng.random() < 0.5 else None
+            targets = [f"copy:{at}" for at in range(self._rng.choice((4, 24)))]
+            rest = (0, -1) if kind == "zset" else ()
+            return [(verb, each, "raced", *rest) if verb else ("COPY", "raced", each) for each in targets]
+
+        await self._race(copies)
 
     async def imports(self):
         await self._fill()
@@ -232,7 +309,7 @@ class Load:
 EVENTS = (
     *("imports", "copies", "bitmaps_in_a_snapshot", "strings_in_a_snapshot", "script_takes_a_list"),
     *("script_changes_all_strings", "pipeline_of_scripts", "known_script_turns_large", "missing_keys"),
-    *("transactions", "scripts_copy_collections", "script_uses_every_kind_of_memory"),
+    *("transactions", "scripts_copy_collections", "script_uses_every_kind_of_memory", "reads_race", "copies_race"),
 )
 
 

@@ -28,6 +28,8 @@ NAME_BYTES = 60
 """The memory of a key in the conflict index, which is not part of the machine."""
 BLOCK_BYTES = 48
 """The mean size of the small objects of a store. Python's allocator tells only their number."""
+_TRACED = frozenset((Op.EVAL, Op.EXEC))
+"""These may need far more memory than they leave."""
 _MALLOC = heap.Malloc()
 _OWN = ContextVar("machine")
 
@@ -81,7 +83,7 @@ class MeteredKv(Kv):
             self.excess_bytes = max(self.excess_bytes, needed_bytes - self.allowed_bytes)
 
     def apply_batch(self, batch, spans):
-        with self._measured(with_peak=Op.EVAL in operations(batch.packed)) as replies:
+        with self._measured(with_peak=not _TRACED.isdisjoint(operations(batch.packed))) as replies:
             replies += super().apply_batch(batch, spans)
         return replies
 
