@@ -141,8 +141,12 @@ class Transactions:
         return _OK.reply + QUEUED.reply * packed.commands, 1 + packed.commands, self._exec(last)
 
     def answer_last(self, reply: bytes) -> None:
-        """Give the command that was queued last a reply that has arrived since."""
+        """Give the command that was queued last a reply that has arrived since.
+
+        An error is one that Redis would not give, so EXEC then does nothing.
+        """
         if self._queue:
+            self._lost |= reply.startswith(b"-")
             self._queue[-1] = Refused(reply)
 
     def forget(self) -> list[Unheard]:

@@ -1,8 +1,10 @@
 """Asks all linked peers for facts that are not replicated, such as the subscribers that each has for a channel.
 
 A *poll* sends one question to each peer, and gathers their answers. It ends once this replica reaches a quorum and
-every linked peer has answered. A question or an answer may be lost with its link, or find no room there, so the
-question is repeated. At its deadline the poll fails. A frame is the CBOR array `[number, kind, body]`.
+every linked peer has answered. A frozen peer stays linked for seconds, so once a majority has answered, the poll also
+ends if the others send nothing for a few round trips. A question or an answer may be lost with its link, or find no
+room there, so the question is repeated. At its deadline the poll fails. A frame is the CBOR array
+`[number, kind, body]`.
 """
 
 import enum
@@ -13,18 +15,25 @@ from itertools import count
 from typing import Final, NamedTuple
 
 import cbor2
+import trio
 
 from epaxos.errors import ProtocolError, Rejected
 from epaxos.net.frames import POLL, encode_link_frame, with_checksum
 from epaxos.node.peers.roster import Peer, Roster
+from epaxos.quorums import quorums
 from epaxos.runtime import cbor
 from epaxos.runtime.clock import now_us
+from epaxos.runtime.signal import Signal
 
 POLLS_MAX: Final = 10_000
 """The most polls of one replica that are under way."""
 QUEUE_BYTES: Final = 4 << 20
 """No question or answer is sent if the link's queue would exceed this size, so that polls cannot crowd out batches.
 It also bounds the questions of all polls under way."""
+ROUND_TRIPS: Final = 3
+PAUSE_US: Final = 250_000
+"""After a majority has answered, a silent peer gets `ROUND_TRIPS` of its own round trips, and this much for a pause."""
+_LOOK_S: Final = 0.05
 
 
 class _Kind(enum.IntEnum):
@@ -58,6 +67,8 @@ class _Poll:
     deadline_us: int
     on_end: Callable[[list[bytes] | Rejected], None]
     answers: dict[Peer, bytes] = field(default_factory=dict)
+    quiet: tuple[int, int] | None = None
+    """Once a majority has answered: the sum of `Peer.reads` of the other peers, and the time since which it is so."""
 
 
 class Polls:
@@ -67,6 +78,7 @@ class Polls:
         self._roster = roster
         self._polls: dict[int, _Poll] = {}
         self._question_bytes = 0
+        self._begun = Signal()
         self._numbers = count(secrets.randbits(62))
         """Numbers the polls. The start is random, so that an answer to an earlier incarnation matches no poll."""
         self.answer: Callable[[bytes], bytes | None] = lambda question: b""
@@ -75,7 +87,7 @@ class Polls:
         """Returns True while this replica cannot reach a quorum."""
 
     def ask(self, question: bytes, deadline_us: int, on_end: Callable[[list[bytes] | Rejected], None]) -> None:
-        """Begin a poll. `on_end` gets all answers or an error, possibly at once. Call `repeat` regularly."""
+        """Begin a poll. `on_end` gets all answers or an error, possibly at once. It needs `run` and `repeat`."""
         if len(self._polls) >= POLLS_MAX or self._question_bytes + len(question) > QUEUE_BYTES:
             on_end(Rejected("busy", "too many questions wait for the other replicas"))
             return
@@ -83,6 +95,29 @@ class Polls:
         self._polls[number] = _Poll(question, deadline_us, on_end)
         self._question_bytes += len(question)
         self._pursue(number)
+        self._begun.set()
+
+    async def run(self) -> None:
+        """End the polls that wait only for silent peers. Runs until cancelled."""
+        while True:
+            await self._begun.wait()
+            while self._polls:
+                await trio.sleep(_LOOK_S)
+                for number in [number for number, poll in self._polls.items() if self._has_waited(poll)]:
+                    self._end(number, list(self._polls[number].answers.values()))
+
+    def _has_waited(self, poll: _Poll) -> bool:
+        """True if a majority has answered, and the others have been silent since. An answer may be behind batches."""
+        voters = self._roster.voters(self._roster.newest)
+        answered = sum(peer in poll.answers or peer is self._roster.me for peer in voters)
+        if not voters or answered < quorums(len(voters)).majority:
+            return False
+        awaited = self._awaited(poll)
+        reads = sum(peer.reads for peer in awaited)
+        if poll.quiet is None or poll.quiet[0] != reads:
+            poll.quiet = reads, now_us()
+        round_trip_us = max((peer.rtt_us or 0 for peer in awaited), default=0)
+        return now_us() >= poll.quiet[1] + ROUND_TRIPS * round_trip_us + PAUSE_US
 
     def on_frame(self, peer: Peer, frame: PollFrame) -> None:
         """Answer a peer's question, or take its answer."""

@@ -91,10 +91,30 @@ async def test_pubsub_waits_for_room_on_a_link(autojump_clock, monkeypatch, writ
         assert await (await link("CA"))("PUBSUB", "NUMSUB", "all") == [b"all", 3]
 
 
-async def test_pubsub_fails_if_a_peer_stays_linked_and_never_answers(autojump_clock, monkeypatch):
+async def test_pubsub_goes_on_without_a_frozen_peer_that_is_still_linked(autojump_clock):
     async with linked_store() as (cluster, link):
-        monkeypatch.setattr(cluster.replicas["IR"].dispatcher.driver.links.polls, "on_frame", lambda peer, frame: None)
-        assert "no answer from IR" in str(await (await link("CA"))("PUBSUB", "NUMSUB", "all"))
+        await subscribe_everywhere(link)
+        kv = await link("CA")
+        for wire in cluster.network.wires("IR", "CA"):
+            wire.stall()
+        assert await kv("PUBSUB", "NUMSUB", "all") == [b"all", 2]
+        assert cluster.replicas["CA"].status()["peers"]["IR"]["up"]
+
+
+async def test_pubsub_counts_a_peer_that_is_much_farther_than_the_majority(autojump_clock):
+    async with linked_store() as (cluster, link):
+        await subscribe_everywhere(link)
+        cluster.network.delay("CA", "IR", us=300_000)
+        await trio.sleep(5)
+        for _ in range(10):
+            assert await (await link("CA"))("PUBSUB", "NUMSUB", "all") == [b"all", 3]
+
+
+async def test_pubsub_fails_if_no_majority_answers(autojump_clock, monkeypatch):
+    async with linked_store() as (cluster, link):
+        for name in "VA", "IR":
+            monkeypatch.setattr(cluster.replicas[name].dispatcher.driver.links.polls, "on_frame", lambda *_: None)
+        assert "no answer from IR, VA" in str(await (await link("CA"))("PUBSUB", "NUMSUB", "all"))
 
 
 @pytest.mark.parametrize(
@@ -105,14 +125,10 @@ async def test_pubsub_is_refused_beyond_its_bounds(autojump_clock, monkeypatch, 
     async with linked_store() as (_, link):
         await (await link("VA"))("SUBSCRIBE", "x" * 1_000)
         monkeypatch.setattr(f"epaxos.node.peers.polls.{bound}", value)
-        assert why in str(await (await link("CA"))("PUBSUB", "CHANNELS"))
-
-
-async def test_pubsub_asks_no_peer_of_an_earlier_release(autojump_clock):
-    async with linked_store() as (cluster, link):
-        await subscribe_everywhere(link)
-        cluster.replicas["CA"].dispatcher.driver.membership.roster.others()[0].newest = 12
-        assert await (await link("CA"))("PUBSUB", "NUMSUB", "all") == [b"all", 2]
+        kv = await link("CA")
+        assert why in str(await kv("PUBSUB", "CHANNELS"))
+        *_, refused, aborted = await kv.pipeline(("MULTI",), ("INCR", "n"), ("PUBSUB", "CHANNELS"), ("EXEC",))
+        assert why in str(refused) and "EXECABORT" in str(aborted) and await kv("GET", "n") is None
 
 
 @pytest.mark.parametrize("data", [b"", b"\x83\x01\x02", b"\x83\x01\x02\x03", b"\xff"])
