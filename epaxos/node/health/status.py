@@ -23,6 +23,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
     disk = driver.store.counters
     why_not = driver.readiness.why_not()
     members = driver.membership.describe()
+    time_ms = driver.cluster_time_ms() or wall_us() // 1000
     checkpoints = {**driver.engine.snapshots.status(), "pause_us_max": driver.metrics.pause_us_max}
     # A voter reports a missing machine as a defect, so it omits the failed snapshots that follow from it. A read
     # replica may be meant to have no machine, so it reports only the failed snapshots.
@@ -57,6 +58,7 @@ def status_of(driver: Driver) -> dict[str, Any]:
         **driver.findings.status(),
         "unsafe_disk": _unsafe_disk(driver, members["members"]),
         "runtime": driver.machine.runtime if isinstance(driver.machine, DescribedMachine) else "",
+        "object": driver.machine.counts(time_ms) if isinstance(driver.machine, DescribedMachine) else None,
         "machine_version": driver.engine.applied.sessions.machine_version,
         "own_machine_version": 1,
         "switch_awaits": [],

@@ -220,6 +220,8 @@ def _replica_families(status: Mapping[str, Any]) -> Iterator[Family]:
     yield _family("epaxos_backup_timestamp_seconds", "gauge", about, [({}, status["backup_at_s"])])
     for name, kind, about, key in _CLIENTS if "clients" in status else ():
         yield _family(name, kind, about, [({}, status["clients"][key])])
+    for key, about in _OBJECT.items() if status.get("object") else ():
+        yield _family(f"epaxos_object_{key}", "gauge", about, [({}, status["object"][key])])
     if tls := status.get("tls"):
         about = "when the certificate or a CA of its chain expires"
         yield _family("epaxos_tls_expiry_timestamp_seconds", "gauge", about, [({}, tls["expires_at_s"])])
@@ -271,6 +273,14 @@ _CLIENTS: Final = (
     ("epaxos_clients_evicted_total", "counter", "connections that were closed for the memory they held", "evicted"),
 )
 """Name, type, help, and key in the status of the clients."""
+
+_OBJECT: Final = {
+    "requests": "requests whose outcomes are kept",
+    "tasks": "tasks and timers that are not finished",
+    "due_tasks": "tasks that wait for a worker",
+    "failing_tasks": "open tasks of which an attempt has failed",
+}
+"""Key in the status of a replicated object -> help."""
 
 _MEMORY: Final = {
     "used_bytes": "memory that counts against the limit",

@@ -112,7 +112,7 @@ class ReplicatedTasks(Replicated, transient=["_order"]):
                 places += 2 * at + 1, 2 * at + 2
                 if not self._is_stale(*row):
                     due.add(row[1])
-        return {"open": len(self._open), "due": len(due), "failing": len(self._failing)}
+        return {"tasks": len(self._open), "due_tasks": len(due), "failing_tasks": len(self._failing)}
 
 
 def _pause_ms(attempt: int) -> int:

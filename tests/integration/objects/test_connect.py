@@ -281,13 +281,14 @@ def office_with(gates):
 def test_a_call_whose_result_a_worker_could_not_read_has_no_effect(tmp_path):
     old, new, newer = map(office_with, (["A"], ["A", "B"], ["A", "B", "C"]))
     file = write_file(tmp_path)
-    with epaxos.replicate(new, file, "CA", data=tmp_path / "CA", clients=True, log=logging.getLogger("desk")):
+    with epaxos.replicate(new, file, "CA", data=tmp_path / "CA", clients=True, log=logging.getLogger("desk")) as own:
         with epaxos.connect(old, file) as office:
             with pytest.raises(epaxos.Rejected, match=r"too_new: .*may return Gate\.B, which this worker lacks"):
                 office.sell()
             with pytest.raises(epaxos.Rejected, match=r"too_new: .*Gate has no member 'B'"):
                 office.gate()
             assert office.count() == 0
+        assert epaxos.replica_of(own).status()["failed"]["too_new"] == 1, "the replica has answered the read"
         with epaxos.connect(newer, file) as office:
             assert office.sell()[0].gate.name == "B"
 

@@ -28,6 +28,8 @@ WITH_CLIENTS: Final = {
     "epaxos_clients_evicted_total",
 }
 """Metrics that an embedded replica lacks."""
+OF_OBJECTS: Final = {f"epaxos_object_{key}" for key in ("requests", "tasks", "due_tasks", "failing_tasks")}
+"""Metrics that only a replicated object has."""
 
 
 def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
@@ -45,7 +47,7 @@ def fields(status: Mapping[str, Any], before: str = "") -> Iterator[str]:
 
 @pytest.mark.trio
 async def test_fields_and_metrics(autojump_clock: MockClock, make_config: MakeConfig) -> None:
-    found, metrics = set(CLIENTS), WITH_TLS | WITH_CLIENTS
+    found, metrics = set(CLIENTS), WITH_TLS | WITH_CLIENTS | OF_OBJECTS
     for protocol in PROTOCOLS:
         async with running(replace(make_config(3), protocol=protocol)) as cluster:
             found |= {*fields(cluster.replicas["CA"].status())}
