@@ -144,3 +144,23 @@ def test_release_leaves_out_libraries_and_bounds_the_modules_that_it_names(monke
 @pytest.mark.parametrize("packed", [b"", b"x", Release("a", {"b": 1}).pack()])
 def test_unpack_gives_none_for_other_bytes(packed):
     assert Release.unpack(packed) is None
+
+
+def installed(folder, wheels, edits=()):
+    """Lay the program out as pip does. `wheels` has the first letters of the files of each."""
+    written(packages := folder / "site-packages", edits)
+    for wheel, beginnings in wheels.items():
+        (record := packages / f"{wheel}-1.0.dist-info" / "RECORD").parent.mkdir()
+        record.write_text("".join(f"{name},,\n" for name in FILES if name.startswith(beginnings)))
+    return packages
+
+
+def test_release_has_the_whole_wheel_of_its_class_and_no_other(tmp_path, first):
+    edit = {"rates.py": "RATE = 2"}
+    whole, apart = {"shop": ("shop/", "rates")}, {"shop": ("shop/",), "rates": ("rates",)}
+    one, (older_hash,) = run(installed(tmp_path / "one", whole), then="print(found.older_hash)")
+    assert one == first, "a folder has the same release"
+    assert run(installed(tmp_path / "edited", whole, edit))[0].differences(one) == "the module rates"
+    library, _ = run(installed(tmp_path / "library", apart))
+    assert run(installed(tmp_path / "upgraded", apart, edit))[0] == library != one
+    assert older_hash == library.hash == run(installed(tmp_path / "without a record", {}))[0].hash
