@@ -324,6 +324,7 @@ async def _connect(
 
 
 async def _accept(driver: Driver, listener: trio.abc.Listener[trio.abc.Stream], nursery: trio.Nursery) -> None:
+    @trio.lowlevel.enable_ki_protection  # a function of trio begins this task, so `runtime/ctrl_c.py` misses it
     async def accept(stream: trio.abc.Stream) -> None:
         await driver.links.accept(driver.tls.answer(stream))
 
