@@ -45,6 +45,13 @@ def opened(config, name, folder, machine=History, out=None, **options):
     return epaxos.open_replica(config, name, machine, data=f"{folder}/{name}", log=log, **options)
 
 
+async def back_up_stale(replica, path):
+    """As `epaxos backup --stale`, which takes no snapshot, and so leaves the last writes after the earlier one."""
+    export = replica.export
+    with patch.object(replica, "export", lambda verb, *more: export(verb, *(["STALE"] if verb == "BEGIN" else more))):
+        await replica.backup(path)
+
+
 async def back_up(config, machine=History):
     async with opened(config, "CA", "old", machine) as replica:
         await replica.propose(b"one")

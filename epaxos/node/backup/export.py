@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from epaxos.command import HEADER, Batch
 from epaxos.engine.apply.applied_log import LoggedBatch, size_of, within
@@ -59,6 +59,9 @@ SNAPSHOT_US: Final = 30_000_000
 progress."""
 PIN_OWNERS: Final = range(-104, -100)
 """The ids under which backups hold pins, as if they were peers. Their number bounds the concurrent backups."""
+
+type CodeAt = Callable[[int], dict[str, Any] | None]
+"""Returns `Manifest.code` for the last SCC of a backup."""
 
 
 def executed_batches(log: AppliedView, after: int, last: int) -> Iterator[tuple[int, InstanceId, LoggedBatch | None]]:
@@ -133,7 +136,8 @@ class Exports:
         self.delivered = 0
         """The last `Turn.delivered`: the cursor up to which the log is durable."""
         self.ends_at_snapshot = False
-        """True for an object or SQLite, whose backup ends at a snapshot: the next release may not run later calls."""
+        """True for a machine with releases, whose backup ends at a snapshot: the next may not run later writes."""
+        self.code_at: CodeAt = lambda scc: None
         self.done_at_s = 0
         """The time of the state in the newest backup that a client has finished, in seconds since 1970, or 0."""
 
@@ -189,7 +193,7 @@ class Exports:
             raise Refused(f"{len(PIN_OWNERS)} backups are in progress here: wait a minute, or ask another replica")
         handle = secrets.token_hex(8)
         origin = {**self._origin, "created_us": _cluster_time_us(self._engine), "stale": is_stale}
-        self._open[handle] = _Export(self._engine, self._put, PeerId(min(free)), origin)
+        self._open[handle] = _Export(self._engine, self._put, PeerId(min(free)), origin, self.code_at)
         return handle, self._open[handle]
 
     def _end(self, handle: str) -> None:
@@ -200,11 +204,14 @@ class Exports:
 class _Export:
     """One backup, and the `Waiter` of its Barrier. A stale backup has no Barrier, and waits for a freshness read."""
 
-    def __init__(self, engine: Engine, put: Callable[[Input], None], owner: PeerId, origin: dict[str, object]) -> None:
+    def __init__(
+        self, engine: Engine, put: Callable[[Input], None], owner: PeerId, origin: dict[str, object], code_at: CodeAt
+    ) -> None:
         self._engine = engine
         self._put = put
         self.owner = owner
         self._origin = origin
+        self._code_at = code_at
         self.used_us = now_us()
         self._measures_since_us: int | None = None
         """The time from which a stale backup has waited for the age of the state, or None if it does not wait."""
@@ -230,7 +237,7 @@ class _Export:
             )
         self._content, self.used_us, snapshot_manifest = content, now_us(), content.snapshot_manifest
         origin = self._origin | {"complete": not content.is_disputed, "disputed_state": content.is_disputed}
-        origin["executed"] = executed
+        origin |= {"executed": executed, "code": self._code_at(content.last_scc)}
         if origin["stale"]:
             origin |= {"complete": False, "created_us": _cluster_time_us(self._engine), "age_ms": self._age_ms()}
             origin["last_write_ms"] = content.newest_ms or None

@@ -30,6 +30,7 @@ from epaxos.engine.snapshot.snapshots import IS_PLAIN_LOG, RETAINS_ALL, Conditio
 from epaxos.errors import StorageError
 from epaxos.ids import BatchNumber, Frontier, InstanceId
 from epaxos.machines.empty import EmptyMachine
+from epaxos.node.backup.code import code_at
 from epaxos.node.backup.export import executed_batches
 from epaxos.node.backup.file import (
     Backup,
@@ -403,12 +404,20 @@ class Recovery:
             snapshot_manifest = self._snapshot_manifest
             if histories is not None and snapshot_manifest is not None and histories.first < snapshot_manifest.number:
                 origin["retained_from"] = histories.first
-            manifest = Manifest.of(self._last, snapshot_manifest, **origin)
+            manifest = Manifest.of(self._last, snapshot_manifest, code=self._code(), **origin)
             return Backup(manifest, self._parts, self._batches, retained=histories.batches if histories else tuple)
         assert self._histories is not None
         origin["history"] = [self._histories.first, self._checkpoint]
         manifest = Manifest.of(self._last, None, **origin)
         return Backup(manifest, lambda: iter(()), self._history)
+
+    def _code(self) -> dict[str, Any] | None:
+        """Return `Manifest.code`, from the survivor that has applied the most. A refused start has applied nothing."""
+        last_applied = (self._executed[name] for name in reversed(self._executed) if name in self._applied)
+        first = self._cluster.replicas[0]
+        replica, scc, _ = next(last_applied, (first, first.applied, None))
+        with blaming(replica.survivor.name):
+            return code_at(replica.survivor.log, min(scc, replica.applied))
 
     def report(self) -> dict[str, Any]:
         """Return the fields that the report has beyond the summary of the backup."""

@@ -41,6 +41,7 @@ from epaxos.errors import ConfigError, StorageError
 from epaxos.ids import EPOCH, BatchNumber, Frontier, InstanceId, Lane, MemberId
 from epaxos.internal_limits import INTERNAL_LIMITS
 from epaxos.machines.empty import EmptyMachine
+from epaxos.node.backup.code import code_records
 from epaxos.node.backup.file import (
     Backup,
     Manifest,
@@ -196,6 +197,8 @@ def _records(backup: Backup, skipping: Skipping, first: Configuration) -> Iterat
         for index, part in enumerate(backup.parts()):
             yield {part_key(snapshot_manifest.number, index): part}
     yield seed_records(first._replace(epoch=0), snapshot_manifest, base, marks)
+    if manifest.code is not None:
+        yield code_records(manifest.code, (batch for _, batch in backup.batches()))
     stop, *barriers = (
         Batch.of(BatchNumber(first.voters[0].id, 0, number), packed, 1, version=OLDEST_VERSION)
         for number, packed in enumerate([pack_stop(first), *map(pack_barrier, payloads)])

@@ -3,7 +3,6 @@
 `other_code.py` decides by these facts how long to wait for a snapshot. `snapshots.py` and `switch.py` use them too.
 """
 
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import trio
@@ -63,8 +62,10 @@ class Facts(NamedTuple):
     incarnation: int
     others: tuple[Voter, ...]
     is_voter: bool
+    is_starting: bool
+    """True for `RECONNECT_S` after the state was loaded. A voter that has not reported yet may be running."""
     asked: int
-    """The highest checkpoint whose snapshot a connected peer waits for, or 0."""
+    """The highest checkpoint whose snapshot a connected peer waits for, or an absent voter may need, or 0."""
     is_closing: bool
     """True if the voters that stay are too few to get another call into a snapshot.
 
@@ -181,14 +182,6 @@ def lacks_holders(driver: Driver) -> bool:
     return not are_enough(holders, len(others) + 1)
 
 
-def other_releases(driver: Driver) -> Iterator[str]:
-    """Yield a text for `code_defects` about each linked voter that has another release."""
-    roster = driver.membership.roster
-    for peer in roster.others():
-        if peer.is_linked and (parts := differences(roster.me.report.release, peer.report.release)):
-            yield f"{peer.name} runs another release, which differs in {parts}: finish the deploy, or roll it back"
-
-
 def _asked(driver: Driver) -> int:
     """Return `Facts.asked`. An object's learner is ignored: it might need a new snapshot after every call."""
     roster = driver.membership.roster
@@ -197,24 +190,41 @@ def _asked(driver: Driver) -> int:
     return max((each.report.awaited_checkpoint for each in peers if each.up or each.inbound is not None), default=0)
 
 
+def _needed_by_absent(driver: Driver) -> int:
+    """Return the checkpoint of the first snapshot of this epoch, if it is lacking, and an absent voter is not in it.
+
+    Say that CA is slow to restart, VA and IR enter a new epoch, and IR crashes. CA returns with another release, and so
+    without a state. It can enter the epoch only by a snapshot of it, and the checkpoint for that would need its vote.
+    """
+    engine = driver.engine
+    if not any(peer.epoch < engine.epoch and not peer.is_linked for peer in driver.membership.roster.others()):
+        return 0
+    if (newest := engine.snapshots.newest) is None:
+        return 1
+    return 0 if engine.epoch_log.is_present(newest.positions[-1]) else newest.number + 1
+
+
 def facts_of(driver: Driver) -> Facts:
     """Return what a replica knows now. The result holds no reference to the incarnation."""
     engine = driver.engine
     snapshots = engine.snapshots
     machine = driver.machine if isinstance(driver.machine, DescribedMachine) else None
+    declines_snapshot = machine is not None and machine.declines_snapshot
+    is_starting = trio.current_time() < driver.started_s + driver.load_ms / 1e3 + RECONNECT_S
     return Facts(
         name=driver.name,
         now_s=trio.current_time(),
         incarnation=driver.incarnation,
         others=other_voters(driver),
         is_voter=driver.membership.is_voter,
-        asked=_asked(driver),
+        is_starting=is_starting,
+        asked=max(_asked(driver), 0 if is_starting or declines_snapshot else _needed_by_absent(driver)),
         is_closing=driver.membership.is_voter and (is_closing(driver) or lacks_holders(driver)),
         has_quorum=driver.readiness.has_quorum,
         is_mixed=is_mixed(driver),
         has_state=snapshots.has_state,
         is_saved=not any(each is not None and each.has_unsaved_calls for each in (machine, driver.hosted)),
-        declines_snapshot=machine is not None and machine.declines_snapshot,
+        declines_snapshot=declines_snapshot,
         is_left_behind=not snapshots.has_state and bool(engine.peers.later(engine.epoch)),
         is_fetching=bool(snapshots.fetch_progress),
         checkpoint=snapshots.checkpoint,

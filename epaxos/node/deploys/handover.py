@@ -76,6 +76,7 @@ class Handover:
 
     def _attach(self, nursery: trio.Nursery) -> None:
         self._sought = NEVER
+        self._driver.readiness.out_of_force = None
         self._stored_bytes = self._driver.store.counters.stored_bytes
         if isinstance(machine := self._driver.machine, ReleasedMachine):
             machine.in_force.on_switch = self._wake
@@ -107,7 +108,7 @@ class Handover:
         if not (takes_calls and facts.is_closing):
             self.forwarder.look()
         is_finished = in_force is None or (facts.has_state and in_force.is_own and not facts.is_mixed)
-        wake_s = min(effects.wake_s, math.inf if is_finished else facts.now_s + LOOK_S)
+        wake_s = min(effects.wake_s, math.inf if is_finished and not facts.is_starting else facts.now_s + LOOK_S)
         return driver.next_report if effects.is_idle else driver.next_change, wake_s
 
     def _tell(self, facts: Facts, in_force: InForce) -> None:

@@ -7,7 +7,7 @@ version.** `Rollout._late` has that rule, and says which replicas are members.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import trio
@@ -17,15 +17,24 @@ from epaxos.engine.epochs.position import pack_switch
 from epaxos.engine.submission import NO_CLIENT, Submit
 from epaxos.machines.interface import SNAPSHOT_VERSIONS, StandIn, VersionedMachine
 from epaxos.machines.opaque import OpaqueMachine
+from epaxos.machines.release import differences
 from epaxos.machines.rerun import VARIABLE
 from epaxos.node.observe.logger import Log
 from epaxos.node.peers.rollback_check import RollbackCheck
-from epaxos.node.peers.roster import Peer
+from epaxos.node.peers.roster import Peer, Roster
 from epaxos.runtime.clock import next_tick, now_us
 
 LOOK_S: Final = 1.0
 SWITCH_US: Final = 2_000_000
 """The deadline of a proposed switch. The switch is then proposed again, which is harmless if both execute."""
+
+
+def other_releases(roster: Roster) -> Iterator[str]:
+    """Yield a text for `code_defects` about each linked voter that has another release."""
+    for peer in roster.others():
+        own, theirs = (each.report.release or each.report.local_release for each in (roster.me, peer))
+        if peer.is_linked and (parts := differences(own, theirs)):
+            yield f"{peer.name} runs another release, which differs in {parts}: finish the deploy, or roll it back"
 
 
 class Rollout:
@@ -159,6 +168,8 @@ class Rollout:
                 until = "its switch has executed"
             in_force = self._applied.sessions.machine_version
             found.append(f"its code has machine_version {self._own}, but {in_force} is in force until {until}")
+        if self._roster.me.report.local_release:  # objects and SQLite report and log their releases themselves
+            found += other_releases(self._roster)
         return found
 
     def status(self) -> dict[str, Any]:

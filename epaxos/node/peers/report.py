@@ -62,6 +62,8 @@ class Report(NamedTuple):
     """The `machine_version` of the sender's code."""
     release: bytes = b""
     """`Release.pack` for the sender's code, if its machine follows the rule of `machines/in_force.py`."""
+    local_release: bytes = b""
+    """The same for a machine that follows the rule of `engine/apply/releases.py`. Only `epaxos health` compares it."""
     in_force: str = ""
     """The hash of the release in force at a voter with a state. It is empty between two releases."""
     runs_calls: bool = False

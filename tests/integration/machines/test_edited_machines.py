@@ -12,6 +12,8 @@ from epaxos.engine.apply.releases import RELEASES, RUNS_MAX
 from epaxos.engine.snapshot.fetch import Transfer
 from epaxos.engine.snapshot.merger import Merger
 from epaxos.messages import FetchAny
+from epaxos.node.observe.health import Health
+from epaxos.runtime import sigterm
 from tests.support.bank import Bank, Greedy, kill, paid, pay
 from tests.support.cluster import running, small, until
 from tests.support.members import join, restart
@@ -103,6 +105,7 @@ async def test_token_admits_one_edit_even_with_other_results(autojump_clock, clu
         def apply(self, command):
             return super().apply(command).replace(b"OK", b"DONE")
 
+    monkeypatch.setattr("epaxos.engine.snapshot.comparisons.SMALL_BYTES", -1)  # no snapshot in a quiet second
     async with running(small(cluster_text(1)), Bank) as cluster:
         await pay(cluster, "a")
         await crash(cluster)
@@ -372,3 +375,72 @@ async def test_fetch_of_a_learner_gives_way_to_the_last_snapshot_of_a_stop(autoj
         await restart(cluster, Greedy, "CA")
         assert not cluster.events("CA", "stopped_unsaved")
         assert await paid(cluster) == dict.fromkeys("abc", 98)
+
+
+async def test_sole_replica_is_killed_after_a_quiet_second_and_starts_edited(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Bank) as cluster:
+        await pay(cluster, "a")
+        await trio.sleep(3)
+        await kill(cluster)
+        assert not await start(cluster, Greedy, "CA")
+        assert await paid(cluster) == {"a": 98}
+
+
+async def sigterm_of(cluster, name):
+    """Take the steps that the signal takes before the process dies."""
+    node = cluster.replicas[name]._node
+    (stop,) = (each for each in sigterm._stops if any(cell.cell_contents is node for cell in each.__closure__))
+    await stop()
+
+
+async def test_sigterm_is_no_crash_so_a_missed_write_costs_no_fetch(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3), away_bytes=1 << 20), Bank) as cluster:
+        await pay(cluster, "a")
+        await sigterm_of(cluster, "IR")
+        await kill(cluster, "IR")
+        await pay(cluster, "b")
+        await cluster.stop("CA")
+        assert not await start(cluster, Bank, "CA")
+        assert not await start(cluster, Tidied, "IR")
+        assert await paid(cluster, "IR") == {"a": 98, "b": 98}
+        assert not cluster.events("IR", "other_code")
+
+
+async def test_write_between_the_steps_of_sigterm_and_the_death_is_not_rewritten(autojump_clock, cluster_text):
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        cluster._machine_for = lambda name: cluster._make
+        await sigterm_of(cluster, "IR")
+        await pay(cluster, "a", "IR")
+        await kill(cluster, "IR")
+        assert not await start(cluster, Greedy, "IR")
+        assert await paid(cluster, "IR") == {"a": 98}
+
+
+async def test_voter_that_returns_without_a_state_reopens_no_decided_comparison(autojump_clock, cluster_text):
+    """CA is edited without a version, and is outvoted. VA then needs the snapshot of IR."""
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        cluster._machine_for = lambda name: cluster._make
+        await cluster.stop("CA")
+        assert not await start(cluster, Greedy, "CA")
+        await pay(cluster, "a")
+        await cluster.replicas["IR"].snapshot(fresh=True)
+        await until(lambda: "CA" in cluster.failures)
+        cluster.failures.clear()
+        await pay(cluster, "b", "VA")
+        await crash(cluster, "VA")
+        assert not await start(cluster, Greedy, "VA")
+        assert await paid(cluster, "VA") == {"a": 98, "b": 98}
+
+
+async def test_health_names_what_differs_between_the_releases_of_the_voters(autojump_clock, cluster_text):
+    def health():
+        return Health.of([each.status() for each in cluster.replicas.values()])
+
+    async with running(small(cluster_text(3)), Bank) as cluster:
+        for name in "CA", "VA", "IR":
+            await cluster.stop(name)
+            assert not await start(cluster, Tidied, name)
+            assert await pay(cluster, name, name) == b"OK"
+            if name != "IR":
+                assert "CA runs another release, which differs in the module tests" in health().faults["IR"]
+        await until(lambda: health().health == "healthy")

@@ -15,7 +15,7 @@ from epaxos.machines.opaque import checksum_of
 from epaxos.node.backup.file import open_backup
 from epaxos.node.backup.recover import Recovery
 from epaxos.node.backup.survivors import Survivor
-from tests.support.backups import configure as configure, opened, without_threads
+from tests.support.backups import back_up_stale, configure as configure, opened, without_threads
 from tests.support.cluster import running, small, until
 from tests.support.members import reset, wipe
 from tests.support.tills import Till
@@ -257,7 +257,7 @@ async def restored(config, machine, source="backup", *, skips=False):
         await replica.propose(b"ann", retry_s=60)
         await replica.propose(b"ann")
         first, _ = [each.id async for each in replica.log(follow=False) if each.payload == b"ann"]
-        await replica.backup("backup")
+        await (back_up_stale(replica, "backup") if machine is Ledger else replica.backup("backup"))
     if source == "recover":
         epaxos.recover(["old/CA"], "backup", force=True)
     report = epaxos.restore("backup", config, "CA", data="new/CA", skip=[first] * skips, force=True)
@@ -271,19 +271,22 @@ async def balance(config, machine):
 
 @pytest.mark.parametrize(("machine", "source"), [(Unsaved, "backup"), (Ledger, "backup"), (Ledger, "recover")])
 @pytest.mark.usefixtures("unsaved_stops")
-async def test_restore_refuses_other_results_and_previous_code_starts(configure, machine, source):
+async def test_restore_refuses_other_results_and_previous_code_starts(configure, monkeypatch, machine, source):
+    """The edit is outside of the release, as that of a library is."""
     config, first = await restored(configure(1), machine, source)
-    with pytest.raises(epaxos.MachineError, match=f"other results .*{first}"):
-        await balance(config, booking(machine, itertools.repeat(9)))
+    with monkeypatch.context() as edited, pytest.raises(epaxos.MachineError, match=f"other results .*{first}"):
+        edited.setattr(machine, "amount", lambda self: 9)
+        await balance(config, machine)
     assert await balance(config, machine) == 20
 
 
 async def test_restore_runs_changed_code_once_that_is_intended(configure, monkeypatch):
     config, _ = await restored(configure(1), Ledger)
+    monkeypatch.setattr(Ledger, "amount", lambda self: 9)
     with pytest.raises(epaxos.MachineError) as refused:
-        await balance(config, nine := booking(Ledger, itertools.repeat(9)))
+        await balance(config, Ledger)
     accept(monkeypatch, str(refused.value))
-    assert await balance(config, nine) == 18
+    assert await balance(config, Ledger) == 18
 
 
 async def test_restore_lets_a_skip_change_later_results(configure):
