@@ -1,0 +1,125 @@
+"""A `save` or a `load` that is only a stub loses no write, and a machine that only looks like one is not refused."""
+
+import pytest
+
+import epaxos
+from tests.support.cluster import running, small, until
+
+pytestmark = [pytest.mark.trio, pytest.mark.quick]
+
+
+class Visits(epaxos.VersionedMachine):
+    count = 0
+
+    def apply(self, command):
+        self.count += 1
+        return b"%d" % self.count
+
+    def save(self):
+        return [b"%d" % self.count]
+
+    def load(self, chunks):
+        self.count = int(b"".join(chunks) or 0)
+
+
+class Unloaded(Visits):
+    def load(self, chunks):
+        print("to do")
+
+
+class Unsaved(Visits):
+    def save(self):
+        yield b""
+
+
+class Unfinished(Unloaded, Unsaved):
+    pass
+
+
+class Slotted(Unsaved):
+    __slots__ = ("count",)
+
+    def __init__(self):
+        self.count = 0
+
+
+class Queue(epaxos.StateMachine):
+    """A command adds an item, or removes it. The counter is rightly not saved."""
+
+    def __init__(self):
+        self.items = set()
+        self.items_max = 20
+        self.calls = 0
+
+    def apply(self, command):
+        self.calls += 1
+        self.items ^= {command}
+        return b"%d" % len(self.items)
+
+    def save(self):
+        return sorted(self.items)
+
+    def load(self, chunks):
+        self.items = set(chunks)
+
+
+class Stateless(Unfinished):
+    def __init__(self):
+        self.digits_max = 20
+
+    def apply(self, command):
+        return b"OK"
+
+
+async def restart(cluster, machine):
+    """Return the error with which the start is refused, or an empty text."""
+    await cluster.stop()
+    cluster._make = machine
+    cluster.launch("CA")
+    await until(lambda: cluster.replicas or cluster.failures)
+    return str(cluster.failures.pop("CA", ""))
+
+
+async def propose(cluster, command=b"visit"):
+    return await cluster.replicas["CA"].propose(command, retry_s=30)
+
+
+async def test_stub_of_load_is_refused_and_the_finished_method_finds_the_state(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Unloaded) as cluster:
+        await propose(cluster)
+        assert "Unloaded.load reads none of its chunks" in await restart(cluster, Unloaded)
+        assert not await restart(cluster, Visits)
+        assert await propose(cluster) == b"2"
+
+
+@pytest.mark.parametrize("stub", [Unsaved, Unfinished, Slotted])
+async def test_stub_of_save_keeps_the_log_for_itself_and_for_the_finished_method(autojump_clock, cluster_text, stub):
+    async with running(small(cluster_text(1)), stub) as cluster:
+        for count, machine in enumerate([stub, Visits, Visits], 1):
+            assert await propose(cluster) == b"%d" % count
+            assert not await restart(cluster, machine)
+        assert "save gives no byte" in str(cluster.events("CA", "snapshot_failed"))
+
+
+async def test_empty_state_beside_an_unsaved_counter_refuses_no_edit(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Queue) as cluster:
+        assert [await propose(cluster), await propose(cluster)] == [b"1", b"0"]
+        assert not await restart(cluster, type("Edited", (Queue,), {}))
+        assert await propose(cluster) == b"1"
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_save_that_has_once_given_a_byte_is_no_stub(autojump_clock, cluster_text, is_restarted):
+    async with running(small(cluster_text(1)), Queue) as cluster:
+        await propose(cluster)
+        first = await cluster.replicas["CA"].snapshot(fresh=True)
+        assert not (is_restarted and await restart(cluster, Queue))
+        assert await propose(cluster) == b"0"
+        assert (await cluster.replicas["CA"].snapshot(fresh=True)).checkpoint > first.checkpoint
+
+
+async def test_machine_without_a_state_has_its_snapshot_and_loads_it(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Stateless) as cluster:
+        await propose(cluster)
+        assert (await cluster.replicas["CA"].snapshot(fresh=True)).checkpoint
+        assert not await restart(cluster, Stateless)
