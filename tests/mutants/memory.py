@@ -10,7 +10,7 @@ from epaxos.kv.machine import PyKv
 from tests.integration.operation import test_memory_limit as limit_tests
 from tests.mutants.by_seeds import Mutant
 from tests.unit.engine import test_memory as engine, test_pressure as disk
-from tests.unit.kv import test_allowance as kv, test_whole_transactions as transactions
+from tests.unit.kv import test_allowance as kv, test_room as room, test_whole_transactions as transactions
 
 _MIB: Final = 1 << 20
 _BATCHING: Final = "engine.batching."
@@ -93,6 +93,36 @@ _ROWS: Final = {
     "a-first-try-ignores-the-estimate": (
         (_MEMORY + "headroom", " + min(estimated_bytes, self.share_bytes)", ""),
         engine.test_a_first_try_may_keep_its_estimate,
+    ),
+    "replies-are-free": (
+        ("kv.keyspace.budget", "self.take(REPLY_COPIES * size)", "pass"),
+        room.test_the_replies_of_a_transaction_share_the_room,
+        PyKv,
+    ),
+    "each-reply-has-the-room": (
+        ("kv.keyspace.budget", "self.free_bytes -= REPLY_COPIES * replied_bytes", "pass"),
+        room.test_long_replies_share_the_room_of_their_batch_and_short_ones_need_none,
+        PyKv,
+    ),
+    "padding-is-free": (
+        ("kv.commands.strings", "call.budget.keep(padding_bytes)", "pass"),
+        room.test_new_data_fails_only_with_a_whole_allowance_to_itself,
+        *(PyKv, "setrange t# 1048575 x"),
+    ),
+    "a-script-ignores-earlier-replies": (
+        ("kv.scripting.scripts", "journal.held_bytes, free_bytes)", "journal.held_bytes, 1 << 60)"),
+        room.test_a_script_and_the_other_commands_of_its_transaction_share_the_room,
+        PyKv,
+    ),
+    "a-long-string-cuts-a-transaction": (
+        ("kv.commands.strings", "call.budget.stop(refuse(TOO_LONG))", "refuse(TOO_LONG)"),
+        room.test_the_bound_of_a_string_undoes_simple_commands_from_version_14_on,
+        *(PyKv, LAST_VERSION),
+    ),
+    "a-long-string-undoes-an-older-transaction": (
+        ("kv.commands.strings", "call.budget.has_room and offset", "offset"),
+        room.test_the_bound_of_a_string_undoes_simple_commands_from_version_14_on,
+        *(PyKv, TRIES_SINCE),
     ),
     "a-journal-is-free": (
         ("kv.commands.transactions", "run.memory = budget.free_bytes", "pass"),
