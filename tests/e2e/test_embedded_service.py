@@ -128,7 +128,7 @@ class Service:
 @pytest.fixture
 async def service(repository, folder, monkeypatch):
     async with AsyncExitStack() as stack:
-        yield Service(folder, stack, monkeypatch, repository / "docs" / "how-to" / "change-your-machine.md")
+        yield Service(folder, stack, monkeypatch, repository / "docs" / "how-to" / "deploy-changed-code.md")
 
 
 @pytest.mark.trio

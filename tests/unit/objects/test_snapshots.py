@@ -428,7 +428,7 @@ def test_the_examples_of_the_manual_work(repository):
     def blocks(page):
         return re.findall(r"(?s)```python\n(.*?)```", (repository / "docs" / page).read_text(encoding="utf-8"))
 
-    for block in blocks("how-to/replicate-an-object.md")[:1] + blocks("how-to/change-a-class.md"):
+    for block in blocks("how-to/replicate-an-object.md")[:1] + blocks("how-to/deploy-changed-code.md")[:2]:
         exec(block, names)
     exec(*blocks("reference/values.md"), names)
     check_replicated(names["make"], lambda files, rng: files.add(names["PurePosixPath"](rng.choice("ab"))), count=3)
