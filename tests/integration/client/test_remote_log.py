@@ -700,3 +700,17 @@ async def test_caught_up_does_not_trust_a_replica_that_is_cut_off(autojump_clock
         await sites.cluster.replicas["VA"].append(b"two", retry_s=30)
         with pytest.raises(TimeoutError):
             await epaxos.caught_up(log, lambda: saved)
+
+
+async def test_shared_appends_without_a_quorum_are_not_acknowledged(autojump_clock: MockClock, sites: Sites) -> None:
+    async def append(payload: bytes) -> None:
+        with pytest.raises((epaxos.Unknown, Rejected)):
+            await log.append(payload)
+
+    async with sites.worker() as log:
+        await log.append(b"opens the session")
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(append, b"%d" % number)
+            await trio.sleep(0.005)  # the proposal is on its way
+            await sites.cluster.stop("VA", "IR", cancel=True)
