@@ -31,7 +31,6 @@ STEPS: Final = {
     "replace": changes.replace,
 }
 STEPS_A_SEED: Final = 2
-_WAITS_US: Final = {"SURVEY_US": 2_000_000, "CONFIRM_US": 1_000_000, "STEADY_US": 2_000_000}
 _EARTH: Final = load("gcp13")
 
 
@@ -70,7 +69,7 @@ async def play(world: Regions, taken: list[str]) -> None:
     world.protocol = "epaxos"
     world.sites = _placement(rng, rng.choice([5, 5, 5, 7]))
     world.switch_on([Feature.LOCKS] * rng.randrange(2))
-    with patch.multiple(fixed_quorum, **_WAITS_US):
+    with patch.multiple(fixed_quorum, SURVEY_US=2_000_000, CONFIRM_US=1_000_000, STEADY_US=2_000_000):
         await world.found(len(world.sites))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_come_and_go, world)

@@ -241,6 +241,27 @@ def test_the_load_begins_once_epaxos_has_the_fixed_quorum_that_it_wants(words, h
     assert set(at_first_command) == {has_one}
 
 
+@pytest.mark.slow
+def test_compare_measures_a_hot_key_only_once_it_has_its_fixed_quorum():
+    words = "--matrix gcp13 --sites SG,SC,JP,TW,OR --replicas 5 --protocols epaxos --clients 1 --rate 5 --seconds 3"
+    (cell,) = compare(f"{words} --conflicts 100")["cells"]
+    writes = cell["kinds"]["writes"]
+    assert writes["mean"] == pytest.approx(writes["computed"], rel=0.05)
+
+
+@pytest.mark.parametrize(("sites", "loads"), [("SG,SC,JP,TW,OR", [1, 1, 2]), ("SG,SC,JP", [2, 2])])
+def test_real_loads_share_a_cluster_only_if_they_want_the_same_fixed_quorum(sites, loads, monkeypatch):
+    jobs = []
+
+    async def real(self, job, conditions):
+        jobs.append(job)
+
+    monkeypatch.setattr("epaxos.bench.experiments.compare._Run.real", real)
+    where = {"matrix": "gcp13", "sites": tuple(sites.split(","))}
+    EXPERIMENT.run(CompareOptions(backend="none", conflicts=(1, 0), leaders=("best",), **where), print)
+    assert [len(job.loads) for job in jobs] == loads
+
+
 def test_naming_the_default_voters_changes_no_figure():
     words = "--sites CA,VA,IR --leaders VA --local-reads VA --reads 90 --conflicts 25 --clients 2 --seconds 1"
     default, named = (compare(f"{words} {more}")["cells"] for more in ("", "--replicas 3"))
