@@ -21,6 +21,7 @@ from epaxos.engine.apply.log_position import Kind, Origin, Position, tag
 from epaxos.engine.log.texts import TextReader, recent_text, text_of_checkpoint
 from epaxos.engine.snapshot.repair import STEP_US
 from epaxos.errors import LogTruncated, Rejected, Unknown
+from epaxos.machines.in_force import ReleasedMachine
 from epaxos.machines.spool import Room, Spool
 from epaxos.node.calls.dispatcher import Dispatcher
 from epaxos.node.calls.log_end import LogEnd
@@ -416,6 +417,8 @@ class LocalReader(LogReader):
         with driver.findings.reading_records():
             found = reader.take(applied.history, origin)
         entries = [each for each in found or () if self._gives_refused or not each.refused]
+        if isinstance(driver.machine, ReleasedMachine):
+            entries = [each for each in entries if not driver.machine.is_switch(each.payload)]
         if driver.engine.snapshots.has_results:
             for entry in entries:
                 if entry.reply is None and not entry.refused:
