@@ -55,6 +55,8 @@ def _entries(columns: dict[str, list[Any]]) -> list[LogEntry]:
     return entries
 
 
+REFUSED: Final = "REFUSED"
+"""The code of the error reply that stands for Refused, as when the state cannot be saved."""
 TRUNCATED: Final = "TRUNCATED"
 """The code of the error reply that stands for LogTruncated. Its fields follow in CBOR, as hexadecimal digits."""
 

@@ -419,3 +419,19 @@ def test_concurrent_calls_of_threads_and_of_asyncio_share_commands(file, monkeyp
     with epaxos.connect(Desk, file) as desk, ThreadPoolExecutor(50) as pool:
         assert sorted(pool.map(desk.draw, "b" * 200)) == [*range(count + 1, count + 201)]
     assert sum(shared) == count + 200
+
+
+def test_failed_fresh_snapshot_raises_refused_at_a_worker_too(tmp_path):
+    class Unsaved(epaxos.Replicated):
+        @epaxos.writes
+        def hold(self, is_held: bool) -> None:
+            self.held = object() if is_held else None
+
+    file = write_file(tmp_path)
+    opening = epaxos.replicate(Unsaved, file, "CA", data=tmp_path / "CA", log=logging.getLogger("desk"), clients=True)
+    with opening, epaxos.connect(Unsaved, file) as worker:
+        worker.hold(True)
+        with pytest.raises(epaxos.Refused, match=r"Unsaved\.held"):
+            epaxos.replica_of(worker).snapshot(fresh=True)
+        worker.hold(False)
+        assert epaxos.replica_of(worker).snapshot(fresh=True).chunks
