@@ -15,8 +15,6 @@ from epaxos.engine.submission import Limits
 from epaxos.errors import LogTruncated, StorageError
 from epaxos.protocols.interface import NEVER
 
-INDEXED_SINCE: Final = 13
-"""The cluster version from which the index is stored. Until then the replica may go back to an earlier release."""
 PAUSE_US: Final = 1_000
 """The shortest pause before a step. The replies of the turn that has executed the entries leave first."""
 AGAIN_US: Final = 5_000_000
@@ -48,8 +46,8 @@ class Indexer(Sleeper):
         """The end of the log at the last read."""
 
     def follow(self) -> None:
-        """Ask for a step, since the log has grown or the cluster version has risen."""
-        if self._is_wanted and self._history.version >= INDEXED_SINCE and self.wake_us == NEVER:
+        """Ask for a step, since the replica has started or its log has grown."""
+        if self._is_wanted and self.wake_us == NEVER:
             self.due_cursor = NEVER << SCC_BITS
             self.wake_us = max(self._rested_us, self._out.now.mono_us + PAUSE_US)
 

@@ -13,7 +13,7 @@ and the fetcher takes the longest history.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from epaxos.engine.log import pages
@@ -33,7 +33,9 @@ PATIENCE_US: Final = 15_000_000
 offer. It takes any history once peers have answered for this long."""
 
 
-def first_offered(history: History, manifest: SnapshotManifest, room: Room, compact_to: int = 0) -> tuple[int, int]:
+def first_offered(
+    history: History, manifest: SnapshotManifest, room: Room, compact_to: int = 0, located: Mapping[int, int] = {}
+) -> tuple[int, int]:
     """Return the checkpoint at which the history for a peer begins, and the value for `Extent.lacks`.
 
     That checkpoint is the newest one with at least the peer's `log_bytes` between it and the snapshot. No damaged
@@ -41,9 +43,10 @@ def first_offered(history: History, manifest: SnapshotManifest, room: Room, comp
     room for the history, the snapshot and the snapshot that it writes next.
 
     A peer that keeps its own entries gets all that follow them, unless later ones already fill its `log_bytes`. If it
-    has no room for them, it waits: a shorter history would leave a gap, and so cost it its own.
+    has no room for them, it waits: a shorter history would leave a hole, and so cost it its own. `located` is the
+    result of `History.locate` for its last checkpoint. Without it, the peer would also get up to 1.6 % of this log.
     """
-    sizes = dict(history.sizes())
+    sizes = history.sizes_with(located)
     intact_from = max(history.intact_from, compact_to)
     before = {number: size - sizes[manifest.number] for number, size in sizes.items() if number <= manifest.number}
     spare_bytes = room.spare_bytes - 2 * manifest.size_bytes
@@ -63,13 +66,21 @@ def still_lacking(room: Room, lacks: int) -> int:
 class Offer:
     """A snapshot with the history before it, for one peer."""
 
-    def __init__(self, history: History, state: SnapshotManifest, first: int, extent: Extent, page_bytes: int) -> None:
-        """`extent` describes the offered history. Its parts are not counted yet."""
+    def __init__(
+        self,
+        history: History,
+        state: SnapshotManifest,
+        first: int,
+        extent: Extent,
+        page_bytes: int,
+        located: Mapping[int, int],
+    ) -> None:
+        """`extent` describes the offered history. Its parts are not counted yet. `located` is as in `first_offered`."""
         self._history = history
         self._page_bytes = page_bytes
         self.state = state
         self.first = first
-        sizes = dict(history.sizes())
+        sizes = history.sizes_with(located)
         self._sizes = {number: sizes[first] - size_bytes for number, size_bytes in sizes.items()}
         """The size of the history from `first` to each checkpoint."""
         self.lacks = extent.lacks

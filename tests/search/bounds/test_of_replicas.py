@@ -104,6 +104,7 @@ async def test_a_replica_remembers_the_complaints_about_only_so_many_hosts(autoj
 
 async def test_a_log_whose_cursors_would_overflow_a_page_is_not_merged(autojump_clock, monkeypatch):
     monkeypatch.setattr(merger, "SPAN_MAX", 8 << 32)
+    monkeypatch.setattr(merger.Merger, "_copies", True)
     async with cluster(History) as sites:
         own = sites.replicas["CA"].dispatcher.driver.engine.checkpoints.merger
         await write(sites.replicas["CA"], 1)

@@ -2,6 +2,7 @@
 
 import json
 import math
+import random
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -18,7 +19,7 @@ from epaxos.node.driver import Driver
 from epaxos.runtime.clock import now_us
 from tests.search.operations import objects
 from tests.search.operations.cluster import Cluster
-from tests.search.operations.commands import execute_replica
+from tests.search.operations.commands import Program, execute_replica
 from tests.search.operations.embedded.lists import KEYS, Journal, Known, Listing, Lists, StoredLists
 from tests.search.operations.first_write import watch_first_write
 from tests.search.operations.hosts import PROCESS, Host, Process, Release
@@ -41,8 +42,10 @@ NO_MACHINE: Final = "--no-machine"
 class Life(World):
     """The programs of one seed, and what their operator and their users know."""
 
-    def __init__(self, *arguments: Any, trace: bool) -> None:
-        super().__init__(*arguments, trace=trace)
+    def __init__(self, program: Program, seed: int, *arguments: Any, trace: bool) -> None:
+        super().__init__(program, seed, *arguments, trace=trace)
+        self.accidents = random.Random(f"accidents {seed}")
+        """The choices of the cluster version, and of the damage during fetches."""
         self.machine = self.rng.choice([None, None, Lists, Lists, Lists, StoredLists, StoredLists])
         """The class of the state machine, or None for a plain log."""
         self._named = {"machine_name": "lists"} if self.rng.random() < 0.3 else {}

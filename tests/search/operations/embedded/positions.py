@@ -25,8 +25,6 @@ from tests.search.operations.ledger import demand
 
 FOLLOWED: Final = (KEYS[0], KEYS)
 """The keys of each consumer: one key, or all."""
-APPENDS_SINCE: Final = 13
-"""The cluster version from which a fetch keeps the replica's own entries."""
 QUIET_S: Final = 0.5
 """The time for which the consumer of an object reads."""
 
@@ -260,9 +258,8 @@ def consumer_of(life: Life, keys: str) -> TextConsumer:
 
 
 def _place_of(replica: epaxos.Replica) -> str:
-    """Return the disk of a replica, or an empty text while a fetch would still replace its log."""
-    driver = driver_of(replica)
-    return replica._log_id if driver and driver.engine.applied.history.version >= APPENDS_SINCE else ""
+    """Return the disk of a replica, or an empty text while it makes no turns."""
+    return replica._log_id if driver_of(replica) else ""
 
 
 def may_lack_entries(life: Life) -> bool:

@@ -14,7 +14,16 @@ from epaxos.protocols.registry import drawn
 from epaxos.runtime.terminal.console import EXIT_DONE
 from tests.search.operations import faults
 from tests.search.operations.accidents import accident
-from tests.search.operations.embedded import bursts, callers, fetches, host_faults, results, rolling, short_runs
+from tests.search.operations.embedded import (
+    bursts,
+    callers,
+    fetches,
+    host_faults,
+    results,
+    rolling,
+    short_runs,
+    upgrades,
+)
 from tests.search.operations.embedded.bounds import SMALL_PAGES, small_bounds
 from tests.search.operations.embedded.life import NO_MACHINE, Life, driver_of, handle_of
 from tests.search.operations.embedded.lists import KEYS, Listing
@@ -427,7 +436,8 @@ async def play(life: Life, steps: list[str]) -> None:
             steps.append("short runs")
             await short_runs.run_briefly(life)
         else:
-            await _take_steps(life, rng, steps, consumers)
+            async with upgrades.at_any_version(life):
+                await _take_steps(life, rng, steps, consumers)
         await _finish(life, consumers)
 
 
