@@ -157,10 +157,22 @@ MUTANTS = {
         "if True:",
     ),
     "a-queue-of-dials-is-an-outage": (
-        "client/remote_log dial_has_failed",
+        "client/remote_log after_one_failure and dial",
         "client.lines",
-        "end_s = max(end_s, self._dialed_s + self.timeout_s)",
+        "request.end_s = max(request.end_s, self._dialed_s + self.timeout_s)",
         "pass",
+    ),
+    "the-wait-for-a-dial-uses-up-the-timeout": (
+        "client/remote_log after_one_failure and request",
+        "client.lines",
+        "request.end_s += trio.current_time() - queued_s",
+        "pass",
+    ),
+    "a-consumer-gets-the-switch-of-a-release": (
+        "objects/objects no_switch",
+        "node.consumer",
+        "isinstance(driver.machine, ReleasedMachine)",
+        "False",
     ),
     "empty-pages-put-off-a-deadline": (
         "client/remote_log limit_of_connections",

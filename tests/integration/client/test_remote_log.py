@@ -354,15 +354,25 @@ async def test_many_followers_connect_although_handshakes_share_a_processor(
         assert await first_outcomes(log, keys) == keys
 
 
-async def test_followers_that_have_queued_for_long_go_on_after_a_dial_has_failed(
-    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("failing", ["dial", "request"])
+async def test_followers_that_have_queued_for_long_go_on_after_one_failure(
+    autojump_clock: MockClock, make_config: MakeConfig, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     async def connect(address: Any) -> trio.abc.Stream:
         await trio.sleep(2)
-        if next(dials) == 4 * lines.DIALS_MAX:
+        if failing == "dial" and next(dials) == 4 * lines.DIALS_MAX:
             raise ConnectionResetError
         return await sites.ports.connect(address)
 
+    async def busy_once(connection: Any, replica: epaxos.Replica, is_given: Any, args: list[bytes]) -> bytes:
+        if failing == "request" and args[-1] not in asked:
+            asked.add(args[-1])
+            raise Rejected("busy", "once")
+        return await answer(connection, replica, is_given, args)
+
+    answer = consumer_port.ConsumerConnection.answer
+    monkeypatch.setattr(consumer_port.ConsumerConnection, "answer", busy_once)
+    asked: set[bytes] = set()
     dials = itertools.count()
     keys = [b"%d" % number for number in range(6 * lines.DIALS_MAX)]
     async with running(make_config(1), monkeypatch) as sites:
