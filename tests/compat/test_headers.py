@@ -65,7 +65,7 @@ def test_the_header_rounds_sizes_down_by_less_than_a_thousandth(room_bytes, keep
 
 
 def test_larger_sizes_become_the_largest():
-    assert made(ROOM_SINCE).allowing(Allowance(1 << 70, 1 << 42)).allowance == CASES["14 with the largest sizes"][1]
+    assert made(ROOM_SINCE).allowing(Allowance(1 << 70, 1 << 40)).allowance == (2_047 << 31, 1 << 40, False)
 
 
 @pytest.mark.parametrize(

@@ -417,8 +417,8 @@ def _check_scripts(backup: Backup, skipping: Skipping) -> None:
         options = " ".join(f"--skip {_text(name)}" for name in islice(named, NAMED_MAX))
         applied = [*named.values()].count(Standing.APPLIED)
         raise ConfigError(
-            f"batches with scripts depend on what is skipped ({len(named)}), so their commands could take effect "
-            f"twice or not at all. Restore without --skip, or omit them too: add `{options}`"
+            f"batches with scripts or copies depend on what is skipped ({len(named)}), so their commands could take "
+            f"effect twice or not at all. Restore without --skip, or omit them too: add `{options}`"
             + f". That loses acknowledged writes, since a replica has applied {applied} of them"
             * bool(applied)
         )

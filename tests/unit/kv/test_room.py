@@ -79,6 +79,13 @@ def test_the_bound_of_a_string_undoes_simple_commands_from_version_14_on(machine
 
 
 @both
+@pytest.mark.parametrize(("offset", "kept"), [((1 << 29) - 1, None), (1 << 29, b"1")])
+def test_the_bound_of_a_string_undoes_nothing_where_redis_fails_too(machine, offset, kept):
+    run(kv := machine(), transaction("incr n", f"setrange k {offset} x"))
+    assert kv.get(b"n") == kept
+
+
+@both
 @pytest.mark.parametrize(
     "statement",
     [
