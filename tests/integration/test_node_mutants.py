@@ -989,6 +989,48 @@ MUTANTS = {
         "trial_us, MEMORY_US)",
         "trial_us)",
     ),
+    "a-withdrawal-reopens-a-decided-comparison": (
+        "machines/edited_machines reopens_no_decided",
+        "engine.snapshot.holders",
+        "if not self.is_agreed(number):",
+        "if True:",
+    ),
+    "sigterm-is-a-crash": (
+        "machines/edited_machines sigterm_is_no_crash",
+        "node.node",
+        "await self._serving[0].before_death()",
+        "pass",
+    ),
+    "sigterm-ends-the-run-before-the-death": (
+        "machines/edited_machines steps_of_sigterm",
+        "engine.apply.releases",
+        "if is_dying:",
+        "if False:",
+    ),
+    "a-restore-forgets-the-release": (
+        "machines/restored_releases only_under_their_release",
+        "node.backup.restore",
+        "if manifest.code is not None:",
+        "if False:",
+    ),
+    "a-start-takes-over-the-run-of-a-backup": (
+        "machines/restored_releases ends_before_the_writes",
+        "engine.apply.releases",
+        "is_same and runs[-1].first_incarnation",
+        "is_same",
+    ),
+    "a-guess-about-save-refuses-an-edit": (
+        "machines/stubs unsaved_counter",
+        "engine.apply.releases",
+        "if self._machine.may_lack_save:",
+        "if False:",
+    ),
+    "ctrl-c-lands-in-the-engine": (
+        "objects/ctrl_c during_a_method",
+        "node.embedding.context_manager",
+        "ctrl_c.protect_tasks()",
+        "pass",
+    ),
     "idle-time-counted-at-ticks": (
         "operation/slow_replicas between_idle_ticks",
         "protocols.epaxos.protocol",

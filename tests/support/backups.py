@@ -52,7 +52,14 @@ async def back_up_stale(replica, path):
         await replica.backup(path)
 
 
+def back_up_the_log(replica):
+    """Let the backups of a replica take no snapshot first, as those of the store or of a machine with a database."""
+    replica.dispatcher.driver.exports.ends_at_snapshot = False
+
+
 async def back_up(config, machine=History):
+    """Write a backup with one command in its log."""
     async with opened(config, "CA", "old", machine) as replica:
         await replica.propose(b"one")
+        back_up_the_log(replica)
         await replica.backup("backup")
