@@ -14,7 +14,7 @@ pytestmark = pytest.mark.trio
 async def hang_the_leader(cluster):
     """Let the disk of the idle leader hang, and restart a follower. Return that follower, and the other."""
     await cluster.replicas["CA"].propose(b"first", retry_s=60)
-    await trio.sleep(15)
+    await trio.sleep(45)  # until the checkpoint after that write, which would show the stall too
     roles = {name: replica.status()["detail"]["role"] for name, replica in cluster.replicas.items()}
     (leader,) = (name for name, role in roles.items() if role in ("leader", "primary"))
     restarted, other = sorted(roles.keys() - {leader})
