@@ -35,9 +35,9 @@ async def _ask(config: Config, args: tuple[str, ...], timeout_s: float) -> Any:
     deadline_s = trio.current_time() + timeout_s
     with trio.move_on_at(deadline_s) as lookups:
         if len(errors := await prefetch(each.client for each in config.replicas)) == config.n:
-            raise Rejected("closed", f"no replica can be reached ({'; '.join(errors)})")
+            raise Rejected("no_quorum", f"no replica can be reached ({'; '.join(errors)})")
     if lookups.cancelled_caught:
-        raise Rejected("closed", f"no answer from the name servers within {timeout_s:g} s")
+        raise Rejected("no_quorum", f"no answer from the name servers within {timeout_s:g} s")
     with trio.move_on_at(deadline_s):
         async with Client(config, await first_ready(config), retry_ms=0) as client:
             try:

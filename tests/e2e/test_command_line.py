@@ -114,7 +114,7 @@ async def test_exit_codes_tell_what_is_known(cluster: LocalCluster, tmp_path: Pa
     assert unknown.err == "epaxos: no reply within 0.5 s\n"
     unreachable = await epaxos(tmp_path, "get", "greeting", "--at", "IR")
     assert unreachable.code == 1
-    assert unreachable.err.startswith("epaxos: closed: cannot reach IR: ")
+    assert unreachable.err.startswith("epaxos: no_quorum: cannot reach IR: ")
 
 
 async def test_status_has_a_row_for_each_replica(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -177,7 +177,7 @@ async def test_errors_say_whose_fault_it_is_and_what_is_known(cluster: Cluster) 
         ] == [
             ("busy", "try again"),
             ("deadline", "never proposed"),
-            ("closed", "something_new"),
+            ("no_quorum", "something_new"),
             ("no_quorum", "1 of 3"),
             ("no_room", "5 MB are left"),
         ]
@@ -365,7 +365,7 @@ async def test_commands_that_wait_for_a_connection_fail_together(
         outcomes = [Outcome() for _ in range(10)]
         for outcome in outcomes:
             nursery.start_soon(outcome.of, kv, "GET", "k")
-    assert [str(outcome.error)[:34] for outcome in outcomes] == ["closed: no replica can be reached "] * 10
+    assert [str(outcome.error)[:37] for outcome in outcomes] == ["no_quorum: no replica can be reached "] * 10
     assert len(cluster.calls) == 3
 
 

@@ -76,6 +76,16 @@ def test_follow_raises_if_no_replica_answers():
         next(epaxos.follow(diary, after=""))
 
 
+def test_a_worker_gets_closed_only_after_its_block():
+    with socket.create_server(("127.0.0.1", 0)) as gone:
+        address = str(Address(*gone.getsockname()))
+    with epaxos.connect(Diary, address, timeout_s=0.1) as diary, pytest.raises(epaxos.Rejected) as outage:
+        diary.count()
+    with pytest.raises(epaxos.Rejected) as ended:
+        diary.count()
+    assert outage.value.reason in ("no_quorum", "deadline") and ended.value.reason == "closed"
+
+
 def test_snapshot_and_the_calls_after_it_give_the_state(serve_object):
     with epaxos.connect(Diary, serve_object(Diary)) as diary:
         lines = [str(number) * 200_000 for number in range(10)]
