@@ -70,6 +70,7 @@ class _Crew:
         self._do = do
         self._lease_s = lease_s
         self._is_open = binding_of(tasks).is_open
+        self._codec = binding_of(tasks).schema.codec
         self.manner = manner_of(tasks)
         self.is_dismissed = False
         self._claiming = self.manner.lock()
@@ -93,6 +94,7 @@ class _Crew:
 
     async def _attempt(self, task: str, item: Any, attempt: int) -> bool:
         try:
+            self._codec.dumps_result(item)  # it raises for a stand-in, so the task waits for a newer worker
             await settled(self._do(task, item, attempt))
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and _is_cancelled():
@@ -120,7 +122,7 @@ class _Crew:
             self._expects_more = False
             if self._goes_on:
                 limit = len(self._idle)
-                self._claimed.extend(await settled(self._tasks._claim(limit, self._lease_s)))
+                self._claimed.extend(await self._claim_up_to(limit))
                 self._expects_more = len(self._claimed) == limit
         except TimeoutError:
             pass
@@ -128,6 +130,14 @@ class _Crew:
             if self._goes_on:
                 _LOG.warning("no task can be claimed: %s", error)
                 await settled(self.manner.sleep(PAUSE_S))
+
+    async def _claim_up_to(self, limit: int) -> Any:
+        try:
+            return await settled(self._tasks._claim(limit, self._lease_s))
+        except (Unknown, RuntimeError) as error:
+            if claimed := getattr(error, "result", None):  # an item does not decode, which must not delay the others
+                return claimed
+            raise
 
 
 def _is_cancelled() -> bool:

@@ -63,13 +63,17 @@ async def test_a_repeat_gets_the_first_outcome_at_any_site_until_keep_s_is_over(
 async def test_one_request_under_three_keys_runs_once(autojump_clock):
     async def hold(shop, show):
         with suppress(epaxos.Refused):
-            await shop.hold(show, "k")
+            held.append(await shop.hold(show, "k"))
 
+    held = []
     async with cluster(Shop, round_trip_ms=60) as sites:
+        for shop in sites.replicas.values():
+            await shop.sell("")  # the opening of a session would put the calls into one order
+        await trio.sleep(1)
         async with trio.open_nursery() as nursery:
             for name, shop in sites.replicas.items():
                 nursery.start_soon(hold, shop, name)
-        assert [await shop.count() for shop in sites.replicas.values()] == [1, 1, 1]
+        assert len(held) == 1 and [await shop.count() for shop in sites.replicas.values()] == [1, 1, 1]
 
 
 async def test_requests_with_other_keys_do_not_conflict(autojump_clock):
