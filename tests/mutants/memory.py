@@ -177,7 +177,7 @@ _ROWS: Final = {
     "scripts-fill-a-full-disk": (
         (_MEMORY + "headroom", "DISK_FULL * self.is_disk_full()", "0"),
         engine.test_a_full_store_runs_a_script_and_undoes_it_if_it_has_grown,
-        *(engine.fill_disk, b"-MISCONF ", False),
+        *(engine.fill_disk, b"-ERR the disk is full", False),
     ),
     "scripts-fill-a-store-of-version-13": (
         (_MEMORY + "pressure", " and self._headroom.is_counted", ""),

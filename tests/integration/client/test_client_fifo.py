@@ -11,6 +11,7 @@ from epaxos.bench.harness.ports import free_ports
 from epaxos.client import Client, ResponseError
 from epaxos.errors import Rejected, Unknown
 from epaxos.kv.machine import Kv
+from epaxos.kv.replies import REASONS
 from epaxos.kv.server.gateway import Gateway
 from epaxos.node.config import Address, Config
 from epaxos.node.config.limits import LimitsConfig
@@ -99,6 +100,19 @@ async def test_the_late_reply_to_a_cancelled_command_closes_its_gap_unless_it_is
             await kv.incr("k")
     question = [call(2, 1, *QUESTION)] if leaves_gap else []
     assert [words for _, words in played.calls[2:]] == [*question, call(3, 2, b"INCR", b"k")]
+
+
+@pytest.mark.parametrize(("result", "reason"), REASONS.items(), ids=range(len(REASONS)))
+async def test_a_command_that_was_undone_for_memory_is_rejected_and_leaves_no_gap(
+    make_config: MakeConfig, result: bytes, reason: str
+) -> None:
+    """The session has stored that result, and gives it to the question too."""
+    async with trio.open_nursery() as nursery:
+        played = Played(make_config, nursery, scripted(result, result, b":1\r\n"))
+        async with played.client(fifo=True) as kv:
+            with pytest.raises(Rejected) as caught:
+                await kv.execute("EVAL", "return 1", 0)
+            assert (caught.value.reason, await kv.incr("k")) == (reason, 1)
 
 
 async def test_a_denied_question_ends_the_session_with_its_gap(make_config: MakeConfig) -> None:

@@ -150,5 +150,5 @@ def test_a_full_store_undoes_a_script_that_has_grown_without_a_second_try(machin
     kv = filled(machine)
     before = len(kv), kv.get(b"small")
     assert when_full(kv, source, allowance).startswith(b"-OOM ")
-    assert when_full(kv, source, allowance, DISK_FULL).startswith(b"-MISCONF ")
+    assert when_full(kv, source, allowance, DISK_FULL).startswith(b"-ERR the disk is full")
     assert (len(kv), kv.get(b"small")) == before
