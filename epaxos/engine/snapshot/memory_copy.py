@@ -26,6 +26,11 @@ class MemoryCopy:
         """The manifest of the copy. Its size and hash are set once `parts` has ended."""
 
     @property
+    def is_open(self) -> bool:
+        """True until `end`."""
+        return self._cutting is not None
+
+    @property
     def is_ready(self) -> bool:
         """False while the machine's database has yet to commit the frozen state.
 
