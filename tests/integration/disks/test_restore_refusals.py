@@ -14,7 +14,7 @@ from epaxos.node.backup import restore
 from epaxos.node.backup.file import END, FORMAT, MAGIC, RETAINED_FORMAT
 from epaxos.node.config import Config
 from epaxos.storage.identity import NEWEST_VERSION
-from tests.support.backups import back_up, configure, opened
+from tests.support.backups import back_up, back_up_the_log, configure, opened
 
 __all__ = ["configure"]
 pytestmark = pytest.mark.trio
@@ -42,11 +42,13 @@ async def test_a_file_with_a_right_checksum_is_not_trusted_beyond_that(configure
         refused(config, words)
 
 
-async def test_a_directory_without_room_or_in_use_is_refused(configure: Callable[[int], Config]) -> None:
+async def test_a_directory_without_room_or_in_use_is_refused(configure: Callable[[int], Config], monkeypatch) -> None:
+    monkeypatch.setattr("epaxos.engine.snapshot.comparisons.SMALL_BYTES", -1)  # no snapshot in a quiet second
     config = configure(1)
     async with opened(config, "CA", "old") as replica:
         for _ in range(12):
             await replica.propose(bytes(800_000))
+        back_up_the_log(replica)
         await replica.backup("backup")
         with pytest.raises(epaxos.StorageError, match="overwrites nothing"):
             epaxos.restore("backup", config, "CA", data="old/CA")

@@ -123,3 +123,9 @@ async def test_machine_without_a_state_has_its_snapshot_and_loads_it(autojump_cl
         await propose(cluster)
         assert (await cluster.replicas["CA"].snapshot(fresh=True)).checkpoint
         assert not await restart(cluster, Stateless)
+
+
+async def test_attribute_that_changes_without_a_write_makes_no_stub(autojump_clock, cluster_text):
+    async with running(small(cluster_text(1)), Queue) as cluster:
+        cluster.machines["CA"].items_max = 30
+        assert (await cluster.replicas["CA"].snapshot(fresh=True)).checkpoint
