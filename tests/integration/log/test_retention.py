@@ -10,6 +10,7 @@ import trio.testing
 import epaxos
 from epaxos import cli
 from epaxos.engine.apply import applied_log
+from epaxos.engine.log.fetched import parts_of
 from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.engine.snapshot.retention import DOUBTED
 from epaxos.engine.snapshot.snapshots import part_key, reset_records
@@ -157,7 +158,7 @@ async def test_a_repair_drops_a_damaged_part_of_a_fetched_history(autojump_clock
         driver = cluster.replicas["IR"].dispatcher.driver
         history = driver.engine.applied.history
         first = history.first_checkpoint
-        number, parts = driver.engine.checkpoints.snapshots.oldest.keys
+        number, parts = parts_of(driver.engine.checkpoints.snapshots.oldest.marks)
         driver.post(Damaged(part_key(number, parts[0])))
         await until(lambda: driver.engine.repair.repaired)
         assert first < history.first_checkpoint < number
