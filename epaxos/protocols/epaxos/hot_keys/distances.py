@@ -92,7 +92,8 @@ class Distances:
         """
         choices = map(sum, combinations([1 << site for site in eligible], self._sizes.slow))
         bounds_us = map(sum, zip(*(self._bounds_us(site, eligible, share) for site in self._rtt_us), strict=True))
-        least_us, best = self.cost_us(0, share), 0
+        best = 0
+        least_us = self.cost_us(best, share)
         for bound_us, fixed in sorted(zip(bounds_us, choices, strict=True)):
             if bound_us > least_us:
                 break

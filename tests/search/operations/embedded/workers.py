@@ -95,7 +95,7 @@ async def serve_a_worker(life: Life) -> None:
     fault = life.rng.choice(["nothing", "its replica", "the quorum", "the quorum"])
     life.tell(f"a worker at {near} loses {fault}")
     config = epaxos.Config.parse(life.config(life.voters, life.cluster.id))
-    connecting = epaxos.connect(
+    connecting: Any = epaxos.connect(
         life.machine or epaxos.PlainLog, config, near.name, timeout_s=life.rng.choice(TIMEOUTS_S)
     )
     async with connecting as worker, trio.open_nursery() as nursery:
