@@ -34,9 +34,9 @@ class BoxOffice(epaxos.Replicated):
         if not self.is_free(seat):
             raise Unavailable(f"{seat} is taken")
         order = Order(str(epaxos.uuid()), guest, seat, "held")
+        self.tasks.put(("expire", order.id), delay_s=HOLD_S)  # before the changes, since it may raise
         self.orders[order.id] = order
         self.latest[seat] = order.id
-        self.tasks.put(("expire", order.id), delay_s=HOLD_S)
         return order
 
     @epaxos.writes(once=("guest", "key"), keep_s=3600)

@@ -237,7 +237,7 @@ async def partition(service, relays):
 async def deploy(service):
     """The clerks, the workers and the projections keep the old class."""
     text = (source := service.folder / "office.py").read_text()
-    text = text.replace("delay_s=HOLD_S)", "delay_s=1 if guest == 'cid' else HOLD_S)\n        self.holds += 1")
+    text = text.replace("delay_s=HOLD_S)", "delay_s=1 if guest == 'cid' else HOLD_S); self.holds += 1")
     source.write_text(text.replace("        self.tasks = ", "        self.holds = 0\n        self.tasks = "))
     async with service.with_guests():
         for name in NAMES:
