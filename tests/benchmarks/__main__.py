@@ -6,11 +6,11 @@ from typing import Final
 import click
 
 from epaxos.runtime.terminal.console import Commands, run_line
-from tests.benchmarks import catchup, checkpoint, elections, growth, hotkey, placements, powercut, recovery
+from tests.benchmarks import catchup, checkpoint, elections, growth, hotkey, placements, powercut, recovery, service
 
 EXPERIMENTS: Final = {
     each.EXPERIMENT.name: each.EXPERIMENT
-    for each in (catchup, checkpoint, elections, growth, hotkey, placements, powercut, recovery)
+    for each in (catchup, checkpoint, elections, growth, hotkey, placements, powercut, recovery, service)
 }
 
 
