@@ -1037,6 +1037,60 @@ MUTANTS = {
         "self.chooser.measured(event)",
         "pass",
     ),
+    "a-request-is-no-key-of-its-call": (
+        "objects/once three_keys",
+        "objects.method",
+        "keys.append(request.key)",
+        "pass",
+    ),
+    "a-write-with-keys-removes-requests": (
+        "../unit/objects/once only_in_a_write",
+        "objects.machine",
+        "if not header.keys and self.requests:",
+        "if self.requests:",
+    ),
+    "a-request-runs-before-the-upgrade": (
+        "objects/once end_of_the_upgrade",
+        "objects.caller",
+        "self._refuse_requests(calls)",
+        "pass",
+    ),
+    "an-older-call-has-a-request": (
+        "../unit/objects/once cluster_version_13",
+        "objects.machine",
+        " and header.version >= ONCE_SINCE:",
+        ":",
+    ),
+    "a-consumer-books-a-repeated-request": (
+        "objects/once repeat_as_refused",
+        "objects.changes",
+        ", semantic_decoders=_REPEATS",
+        "",
+    ),
+    "a-late-failure-ends-the-next-lease": (
+        "objects/tasks late_failure",
+        "objects.service.tasks",
+        " and found[1] == attempt:",
+        ":",
+    ),
+    "claimed-tasks-wait-in-a-queue": (
+        "objects/tasks claims_no_more",
+        "objects.service.working",
+        "limit = len(self._idle)",
+        "limit = 16",
+    ),
+    "a-projection-gets-calls-again-after-a-failover": (
+        "objects/project each_position",
+        "objects.service.projection",
+        "self._repeats = set(self._had)",
+        "pass",
+    ),
+    "a-projection-gets-a-position-among-the-repeats": (
+        "objects/project each_position",
+        "objects.service.projection",
+        "self._needs_state or self._repeats or",
+        "self._needs_state or",
+    ),
 }
 """Name -> (the file and a part of the name of the test, module, right text, wrong text)."""
 

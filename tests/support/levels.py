@@ -123,7 +123,13 @@ CHANGE: Final = Level(
         "work": "python -m tests.benchmarks.work.count",
         "seeds": "epaxos sim --seeds 51..70",  # `make test` runs the first 50
         "operations": operations(
-            keys="1..2", embedded="1..8", first_starts="1..4", bootstraps="1..3", store="1..7", contention="1..1"
+            keys="1..2",
+            embedded="1..8",
+            service="1..2",
+            first_starts="1..4",
+            bootstraps="1..3",
+            store="1..7",
+            contention="1..1",
         ),
     },
     skips={
@@ -147,6 +153,7 @@ RELEASE: Final = Level(
         "operations": operations(
             keys="3..20",
             embedded="9..200",
+            service="3..40",
             first_starts="5..60",
             bootstraps="4..40",
             store="8..150",
@@ -195,6 +202,7 @@ NIGHT: Final = Level(
         "operations": operations(
             keys=fresh(100),
             embedded=fresh(1_000),
+            service=fresh(300),
             first_starts=fresh(500),
             bootstraps=fresh(300),
             store=fresh(1_000),

@@ -25,9 +25,9 @@ run, with their sockets and clocks replaced from outside: arguments for those wo
 | `seeds`, `aftermath` | the run of one seed, and the checks at its end |
 
 Each seed of `python -m tests.search operations` runs the loads `keys`, `embedded`, `first_starts`, `bootstraps`,
-`store` and `contention`. `first_starts` takes a new cluster without `cluster_id` through crashes, wrong files and
-emptied directories. `bootstraps` takes such a cluster of an older release through late starts and unmounted volumes.
-The rest of this text describes `keys`.
+`store`, `contention` and `service`. `first_starts` takes a new cluster without `cluster_id` through crashes, wrong
+files and emptied directories. `bootstraps` takes such a cluster of an older release through late starts and unmounted
+volumes. The rest of this text describes `keys`.
 
 A seed draws:
 

@@ -32,6 +32,7 @@ from tests.search.operations.bootstraps.first_starts import play as play_first_s
 from tests.search.operations.bootstraps.sites import Sites
 from tests.search.operations.bootstraps.steps import play as play_bootstraps
 from tests.search.operations.commands import Program
+from tests.search.operations.embedded import service
 from tests.search.operations.embedded.object_life import new_life
 from tests.search.operations.embedded.steps import play as play_embedded
 from tests.search.operations.ledger import Violation
@@ -233,6 +234,7 @@ async def _take(world: World, result: Result, kind: str) -> None:
 LOADS: Final[dict[str, tuple[Callable[..., World], Callable[[Any, Result], Awaitable[None]]]]] = {
     "keys": (World, _play),
     "embedded": (new_life, lambda life, result: play_embedded(life, result.steps)),
+    "service": (service.ServiceLife, lambda life, result: service.play(life, result.steps)),
     "first_starts": (Sites, lambda sites, result: play_first_starts(sites, result.steps)),
     "bootstraps": (Sites, lambda sites, result: play_bootstraps(sites, result.steps)),
     "store": (store_sites.Sites, lambda sites, result: play_store(sites, result.steps)),

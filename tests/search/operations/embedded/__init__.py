@@ -5,6 +5,7 @@
 | `lists` | the state machines, and the model of what their users were told |
 | `life` | the world: the programs with their writes and reads, and what the manual permits |
 | `object_life` | the same world with a replicated object |
+| `service` | the load of that name: an object with requests, tasks and projections |
 | `bounds` | the bounds in bytes and in count that a seed shrinks |
 | `positions` | the consumers that keep a text, what a replica must retain, runs of reads, and damaged records |
 | `results` | large results |
