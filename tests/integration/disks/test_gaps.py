@@ -13,6 +13,7 @@ from epaxos.testing.virtual.disk import VirtualStore
 from tests.support.cases import slow_except
 from tests.support.cluster import KIB, until
 from tests.support.fetches import (
+    LIMITS,
     about_to_fetch,
     check_appended,
     driver_at,
@@ -82,10 +83,9 @@ async def test_fetch_writes_and_needs_only_its_gap(autojump_clock, monkeypatch, 
 
 @pytest.mark.parametrize("protocol", slow_except(["epaxos", "raft", "paxos", "vr", "zab"], "epaxos", "raft"))
 async def test_retention_deletes_the_records_around_a_gap_and_the_gap_only_in_their_turn(autojump_clock, protocol):
-    log_bytes = 600 * KIB
-    async with with_entries(protocol=protocol, own=30, log_bytes=log_bytes) as (cluster, had):
-        had = await fetch_within_the_epoch(cluster, had, 120)
-        for count in range(130, 300, 10):
+    async with with_entries(protocol=protocol, own=60, log_bytes=600 * KIB) as (cluster, had):
+        had = await fetch_within_the_epoch(cluster, had, 130)
+        for count in range(140, 310, 10):
             await write(cluster, range(count - 10, count))
             await trio.sleep(2)
             had += await read(cluster.replicas["IR"], had[-1].position)
@@ -93,7 +93,8 @@ async def test_retention_deletes_the_records_around_a_gap_and_the_gap_only_in_th
                 await cluster.stop("IR")
             entries, _ = await read_past_losses(await returned(cluster))
             assert fields(entries) == fields(had[-len(entries) :]) and numbers_of(had) == [*range(count)]
-            assert min(count * 4 * KIB, 0.8 * log_bytes) <= len(entries) * 4 * KIB < log_bytes + 150 * KIB
+            without_gap, _ = await read_past_losses(cluster.replicas["CA"])
+            assert abs(len(entries) - len(without_gap)) * 4 * KIB <= LIMITS["checkpoint_bytes"]
         await trio.sleep(5)
         store = driver_at(cluster).store
         assert not page_keys(store) and not stored_gaps(store)
