@@ -83,7 +83,10 @@ async def test_a_database_that_changes_is_compared_hourly(autojump_clock, make_c
 @pytest.mark.parametrize(
     ("machine", "size_bytes", "checkpoints"), [(Large, 1, 3), (Large, 20_000, 9), (PlainLog, 20_000, 0)]
 )
-async def test_it_backs_off_while_the_log_grows_little(autojump_clock, make_config, machine, size_bytes, checkpoints):
+async def test_it_backs_off_while_the_log_grows_little(
+    autojump_clock, make_config, monkeypatch, machine, size_bytes, checkpoints
+):
+    monkeypatch.setattr(comparisons, "SMALL_BYTES", -1)  # as in a larger cluster, a quiet second brings no snapshot
     async with open_cluster(make_config(1), machine) as cluster:
         set_world(cluster)
         await cluster.start()
