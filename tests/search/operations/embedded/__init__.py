@@ -9,7 +9,8 @@
 | `bounds` | the bounds in bytes and in count that a seed shrinks |
 | `positions` | the consumers that keep a text, what a replica must retain, runs of reads, and damaged records |
 | `results` | large results |
-| `fetches` | half-full disks, crashes and power cuts during a fetch |
+| `fetches` | half-full disks, power cuts and damage during a fetch |
+| `upgrades` | the last release's cluster version, and `finish-upgrade` at any moment |
 | `callers` | callers that do not wait for each other, and give up |
 | `workers` | a program without a replica, which writes and follows through `connect` |
 | `short_runs` | a life of hundreds of short runs |
@@ -29,7 +30,8 @@ A seed draws:
 - sizes: results on both sides of shrunken bounds, and more than a disk's queue holds; a log that retains nothing, a few
   checkpoints or all; long runs of only reads
 - fetches: a replica is away while all other voters get new disks, or an object's method is edited; its disk is 30 to 70
-  % full, and it or its peers crash meanwhile
+  % full, and it or its peers crash meanwhile; a fetched page, the record of a gap or an old record is damaged
+- upgrades: three seeds in ten begin at the last release's cluster version; it may rise while a replica is away
 - cluster: any protocol, one to five voters and a read replica; a minority of the sites may start late
 - deploys: a new `machine_version` or `snapshot_version`: everywhere, in part, or in part and back; a `load` that knows
   no later format; limits that rise one site at a time, with large commands
