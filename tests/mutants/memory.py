@@ -193,6 +193,11 @@ _ROWS: Final = {
         engine.test_the_allowances_of_all_voters_fit_together,
         81,
     ),
+    "scripts-keep-the-room-of-a-running-one": (
+        (_MEMORY + "headroom", "room_bytes // (2 * self.voters) + estimated_bytes", "room_bytes"),
+        engine.test_the_allowances_of_all_voters_fit_together,
+        321,
+    ),
     "one-script-takes-all-room": (
         ("command", "self.room_bytes // 2", "self.room_bytes"),
         engine.test_the_allowances_of_all_voters_fit_together,
