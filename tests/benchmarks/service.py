@@ -85,7 +85,7 @@ class ServiceOptions:
     """The settings of the experiment on requests and tasks."""
 
     seconds: Annotated[int, Flag("Virtual seconds of each load.", click.IntRange(1))] = 20
-    timers: Annotated[int, Flag("The timers beside which claims are timed.", click.IntRange(FEW_TIMERS))] = 1_000_000
+    timers: Annotated[int, Flag("The timers beside which claims are timed.", click.IntRange(1))] = 1_000_000
 
 
 @dataclass(kw_only=True)
