@@ -44,6 +44,7 @@ class LiveReplica:
             return self._connect(checks_host=True)
 
     def _connect(self, *, checks_host: bool) -> socket.socket:
+        credentials = self._login.credentials()
         connection = socket.create_connection(self._address, CONNECT_WITHIN_S)
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -56,9 +57,9 @@ class LiveReplica:
                 if not (context.check_hostname or members_in(certificate, self._config.cluster)):
                     kind = ConnectionError if is_of_a_replica(certificate) else Unnamed
                     raise kind(f"the certificate names no replica of cluster {self._config.cluster}")
-            elif (of_password := self._login.tls_context(self._address)) is not None:
+            elif (of_password := credentials.tls_context(self._config, self._address)) is not None:
                 connection = of_password.wrap_socket(connection, server_hostname=password_tls.SERVER_NAME)
-            if greeting := self._login.greeting():
+            if greeting := credentials.greeting():
                 connection.sendall(greeting)
                 with connection.makefile("rb") as replies:
                     if replies.readline(1_000) != b"+OK\r\n":

@@ -182,10 +182,11 @@ async def connect_to_replica(config: Config, wanted: Identity) -> Connection:
     """Return a connection to the replica that a client has reached, or another of its cluster. Raises Refused."""
     for replica in sorted(config.replicas, key=lambda each: each.name != wanted.name):
         with trio.move_on_after(CONNECT_S), suppress(OSError, ResponseError):
-            stream = await Encryption(config).open(open_tcp, replica.client, config.cluster)
+            credentials = Login(config).credentials()
+            stream = await Encryption(config).open(open_tcp, replica.client, config.cluster, credentials)
             found = None
             try:
-                found = await identify(stream, Login(config).greeting(), replica.name, ordered=True)
+                found = await identify(stream, credentials.greeting(), replica.name, ordered=True)
             finally:
                 if not (serves := found and found.cluster_id == wanted.cluster_id and not found.not_serving_reason):
                     await trio.aclose_forcefully(stream)

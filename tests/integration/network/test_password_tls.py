@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from epaxos import Rejected, ResponseError
-from epaxos.client.access import Encryption
+from epaxos.client.access import Credentials, Encryption, Login
 from epaxos.client.link import encode
 from epaxos.client.login import InARead, identify
 from epaxos.kv.machine import Kv
@@ -153,7 +153,8 @@ async def test_wrong_login_is_named_to_the_client_and_in_the_log(autojump_clock,
 @pytest.mark.trio
 async def test_handshake_logs_no_client_in(autojump_clock, ports, public):
     async with serving(closed := replace(public, password=ADMIN)):
-        stream = await Encryption(closed).open(ports.connect, public.replica("CA").client, "")
+        address = public.replica("CA").client
+        stream = await Encryption(closed).open(ports.connect, address, "", Credentials("default", ADMIN))
         await stream.send_all(encode(("GET", "card")))
         assert (await stream.receive_some()).startswith(b"-NOAUTH")
 
@@ -169,8 +170,11 @@ async def test_port_finds_the_server_name_in_a_hello_that_comes_in_pieces(autoju
 @pytest.mark.trio
 async def test_password_tls_follows_a_reload_and_the_file_of_the_client(autojump_clock, ports, public, tmp_path):
     (file := tmp_path / "password").write_bytes(FIRST)
-    encryption = Encryption(replace(public, login=LoginConfig(user="shop", password=Secret(file=file))))
-    connect = partial(encryption.open, ports.connect, public.replica("CA").client, "")
+    login = Login(replace(public, login=LoginConfig(user="shop", password=Secret(file=file))))
+
+    async def connect():
+        return await Encryption(public).open(ports.connect, public.replica("CA").client, "", login.credentials())
+
     async with serving(replace(public, users=(replace(SHOP, next_password=None),))) as cluster:
         await (await connect()).aclose()
         rotated = replace(SHOP, password=Secret(SECOND), next_password=None)
@@ -179,6 +183,32 @@ async def test_password_tls_follows_a_reload_and_the_file_of_the_client(autojump
             await connect()
         file.write_bytes(SECOND)
         await (await connect()).aclose()
+
+
+@pytest.mark.trio
+async def test_client_sends_no_new_password_to_a_port_that_has_proved_only_the_old(
+    autojump_clock, ports, public, tmp_path, monkeypatch
+):
+    """The old password may have leaked, and its holder can draw out a handshake until the file is replaced."""
+    (file := tmp_path / "password").write_bytes(FIRST)
+    connect = ports.connect
+    log_in = Users.log_in
+    received = []
+
+    async def connect_during_rotation(address):
+        file.write_bytes(SECOND)
+        return await connect(address)
+
+    def record(users, name, password, address):
+        received.append(password)
+        return log_in(users, name, password, address)
+
+    monkeypatch.setattr(ports, "connect", connect_during_rotation)
+    monkeypatch.setattr(Users, "log_in", record)
+    own = replace(public, login=LoginConfig(user="shop", password=Secret(file=file)))
+    async with serving(replace(public, users=(SHOP,))):
+        assert await ports.is_encrypted(own)
+    assert received == [FIRST]
 
 
 @pytest.mark.trio

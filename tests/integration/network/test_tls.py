@@ -19,7 +19,7 @@ from trio.testing import MockClock
 
 from epaxos import Client, Rejected
 from epaxos.cli import status
-from epaxos.client.access import Encryption
+from epaxos.client.access import Credentials, Encryption
 from epaxos.kv.machine import Kv
 from epaxos.kv.server.gateway import Gateway
 from epaxos.net.encrypted import Cipher, TlsStream
@@ -218,7 +218,7 @@ async def test_a_client_works_behind_a_proxy_that_ends_tls(
             await trio.sleep(2)
     encryption, before = Encryption(file), len(calls)
     for _ in range(3):
-        await encryption.open(connect, file.replicas[0].client, file.cluster)
+        await encryption.open(connect, file.replicas[0].client, file.cluster, Credentials("default", None))
     assert len(calls) - before == 3 + 1, "only the first connection is made twice"
     Signed("proxy", root, host="other.example").write(tls.pair("proxy"))
     async with Client(config, connect=connect) as kv:
@@ -249,7 +249,7 @@ async def test_a_client_trusts_the_last_ca_that_was_in_its_file(
 
         Signed("shop", issuer, host="shop.example").write(tls.pair("shop"))
         (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*tls.pair("shop"))
-        await encryption.open(connect, Address("shop.example", 1), "")
+        await encryption.open(connect, Address("shop.example", 1), "", Credentials("default", None))
 
     trusted, other = own, Signed("other", is_ca=True)
     for listed in None, other, None, own, other:

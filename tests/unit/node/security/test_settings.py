@@ -170,7 +170,7 @@ def test_a_password_in_a_pipe_is_read_once(cluster_text: ClusterText) -> None:
     login = Login(Config.parse(f'password = {{ file = "/dev/fd/{reading}" }}\n' + cluster_text()))
     os.close(reading)
     with Path(__file__).open():  # it gets the number of the pipe
-        assert login.greeting().endswith(b"\r\n98765\r\n")
+        assert login.credentials().greeting().endswith(b"\r\n98765\r\n")
 
 
 def test_a_new_subcommand_is_for_admins() -> None:
