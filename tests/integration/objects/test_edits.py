@@ -42,7 +42,7 @@ async def test_run_is_sent_on_while_its_release_is_not_in_force_and_goes_on_with
         assert await sites.pay("CA") and await sites.restart(EDITED, ["CA"])
         assert await sites.pay("CA") and await sites.pay("VA") and await sites.pay("CA")
         await epaxos.sql(sites.at["CA"]).execute("CREATE TABLE more (id)")
-        assert sites.at["CA"].status()["sends_calls_on"] and await sites.check("CA")
+        assert sites.at["CA"].status()["sends_calls_on"] and await sites.serves("CA")
         await trio.sleep(1)
         assert "CA runs another release, which differs in the module shop" in sites.at["VA"].status()["code_defects"][0]
         assert await sites.restart(EDITED, ["VA"]) and await sites.pay("VA")
