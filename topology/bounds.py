@@ -1,7 +1,8 @@
 """The lowest latency of each protocol at each site of a matrix, in microseconds.
 
 The formulas assume a client beside its replica and no processing time, so no implementation of the protocol can be
-faster. The quorum sizes come from `epaxos.quorums`.
+faster. The exception is a central site among seven or more voters of EPaxos, which needs no fast quorum. Only the
+planner includes that. The quorum sizes come from `epaxos.quorums`.
 """
 
 from collections.abc import Callable

@@ -91,7 +91,8 @@ class Chart:
     x: str
     y: str
     series: Sequence[Series]
-    style: Literal["points", "curves", "bars"] = "points"
+    style: Literal["points", "curves", "bars", "dots"] = "points"
+    """`dots` compares two figures of one unit. The points are not joined, and a line shows where both are equal."""
     bands: Sequence[Band] = ()
     marks: Series | None = None
     """A line across each group of bars."""
@@ -137,7 +138,7 @@ def drawn(chart: Chart, kind: str, *, transparent: bool = False, inches: float =
         height = 3.3 + 0.2 * (len(chart.series) // 3)
         figure = import_module("matplotlib.figure").Figure(figsize=(inches, height), layout="constrained")
         axes = figure.subplots()
-        {"bars": _bars}.get(chart.style, _lines)(axes, chart)
+        {"bars": _bars, "dots": _dots}.get(chart.style, _lines)(axes, chart)
         figure.suptitle(textwrap.fill(chart.title, 56), fontsize=11, fontweight="bold")
         doubted = any(any(each.doubts) for each in chart.series)
         notes = ["Runs that were saturated or lost commands are left out"] * doubted
@@ -203,6 +204,14 @@ def _lines(axes: Any, chart: Chart) -> None:
     for band in chart.bands:
         axes.axvspan(band.left, band.right, color="grey", alpha=0.15, linewidth=0)
         axes.text(band.left, 0.99, f" {band.name}", transform=axes.get_xaxis_transform(), va="top", fontsize=8)
+
+
+def _dots(axes: Any, chart: Chart) -> None:
+    for each, (colour, _), marker in zip(chart.series, colours(chart), cycle("os^vDx"), strict=False):
+        xs, ys, *_ = zip(*each.shown(), strict=True)
+        axes.plot(xs, ys, marker, color=colour, markersize=3.5, alpha=0.7, label=each.label or each.name)
+    axes.axline((0, 0), slope=1, color=_INK, linewidth=1)
+    axes.set_xlim(left=0)
 
 
 def _bars(axes: Any, chart: Chart) -> None:

@@ -35,6 +35,7 @@ _PAPER: Final = f"{_VIRTUAL} --protocols classic,epaxos --conflicts 100 --rates 
 _CHECK: Final = "compare --sites {cores} --protocols epaxos --conflicts 2 --rates 100,1000 --seconds 1 --seeds 3"
 _SHARED: Final = f"{_VIRTUAL} --conflicts none --zipf 0.99 --reads 50 --rates 10,100 --seconds 2 --connection"
 _LOSSY: Final = "--conflicts 2,100 --rate 1.6"
+_STALL: Final = "contention --systems epaxos,raft --rate 8 --seconds 6 --seeds 3 --matrix gcp13"
 _FEW: Final = "--rates 100,200 --clients 1 --seconds 1"
 _SMALL: Final = "--clients 1 --rate 4 --seconds 6 --seeds 2"
 
@@ -61,6 +62,7 @@ PARTS: Final = {
         True, "peers --systems paths,pysyncobj --replicas 3 --runs 3 --loads lone,callers", "--runs 1 --seconds 1"
     ),
     "growth": Part(True, "growth --commands 6000000", "--commands 1"),
+    "placements": Part(False, "placements --jobs 2 --matrix gcp13", "--count 1 --rate 10 --seconds 2"),
     "protocols": Part(False, f"{_FIVE} --backend virtual --jobs 2", f"--protocols epaxos,raft {_SMALL}"),
     "leaders": Part(False, "compare --backend virtual --conflicts 0 --seconds 3 --seeds 3", _SMALL),
     "conflicts": Part(
@@ -88,6 +90,8 @@ PARTS: Final = {
     "first": Part(
         False, "contention --loads rare,new --systems epaxos,raft --rate 20 --seconds 10 --seeds 3", "--seeds 1"
     ),
+    "onset": Part(False, f"{_STALL} --sites SG,SC,JP,TW,OR --loads half,onset", "--seeds 1"),
+    "central": Part(False, f"{_STALL} --sites SG,AU,UK,IN,BE,TW,DE --loads half,death", "--seconds 2 --seeds 1"),
     "faults": Part(
         False,
         "contention --jobs 2 --loads half,death,freeze,slow-disk --each-victim --systems epaxos,raft,raft-tuned"

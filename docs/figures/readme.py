@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+from docs.figures import placements
 from docs.figures.tables import WORDS, Pieces, name_of, whole_ms
 from epaxos.bench.harness import etcd
 from epaxos.bench.report.charts import Chart
@@ -17,13 +18,13 @@ _SYSTEMS: Final = ("epaxos", "raft", etcd.NAME)
 _BACKENDS: Final = {"netem": "`tc netem`", "tun": "the router in user space", "none": "delays inside the replicas"}
 
 
-def result(latency: Result) -> Pieces:
-    """Yield the one result of the first screen: at a load so light that the machine does not bend it."""
+def result(latency: Result, drawn: Result) -> Pieces:
+    """Yield the result of the first screen, at a load so light that the machine does not bend it, and its range."""
     found = Findings(latency)
     ours, raft, theirs = _latencies(found, "writes", found.middle)
     yield (
         f"In five emulated regions at {found.rates[0]:.0f} commands/s, **the {WORDS[found.middle]} write takes"
-        f" {ours} ms, against {raft} ms under Raft and {theirs} ms in etcd**."
+        f" {ours} ms, against {raft} ms under Raft and {theirs} ms in etcd**. {placements.sentence(drawn)}"
     )
 
 

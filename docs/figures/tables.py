@@ -1,6 +1,7 @@
 """The tables of the results page. Each function takes a raw result, and yields a table and how it was measured."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from operator import itemgetter
 from typing import Any, Final
 
 from epaxos.bench.experiments.contention import LOADS
@@ -12,6 +13,7 @@ from epaxos.bench.report.conclusions import (
     Table,
     doubts,
     failures,
+    flaws,
     with_interval,
 )
 from epaxos.bench.report.faults import median_and_worst
@@ -28,6 +30,8 @@ USUAL_LEADER: Final = "CA"
 """The page names this leader once, so a note names only another one."""
 WORDS: Final = {"p50": "median", "mean": "mean", "p99": "p99"}
 """The figures of a latency -> their names in prose."""
+P99_MAX_US: Final = 500_000
+"""A system keeps up with a load while its p99 is within this. That is about twice Raft's p99 in an idle cluster."""
 _DUEL_HEAD: Final = ["load", *(title for system in ("EPaxos", "Raft") for title in (f"{system}, p50", "mean", "p99"))]
 
 Pieces = Iterator[str | Table]
@@ -213,24 +217,52 @@ def hot_keys(result: Result) -> Pieces:
     yield (f"{options['rate_per_s']:g} commands/s at each site, for {options['seeds']} × {options['seconds']:g} s.")
 
 
-def first_choice(result: Result) -> Pieces:
-    """Yield the longest waits of `bench contention` in a settled cluster, and in one that is loaded from its start."""
+def stalls(result: Result, titles: Mapping[str, str]) -> Pieces:
+    """Yield the longest waits of `bench contention` on keys without conflicts. `titles` names the row of each load."""
     options = result["options"]
 
     def longest(load: str, system: str) -> str:
         runs = (run["metrics"] for run in result["runs"] if (run["load"], run["system"]) == (load, system))
         return median_and_worst(each["other_max_us"] for each in runs)
 
-    rows = [
-        [title, *(longest(load, system) for system in options["systems"])]
-        for load, title in {"rare": "settled", "new": "loaded from its start"}.items()
-    ]
+    rows = [[title, *(longest(load, system) for system in options["systems"])] for load, title in titles.items()]
     yield Table(["cluster", *map(name_of, options["systems"])], rows, 1)
+    sites = f" The sites are {', '.join(options['sites'])}." if options.get("sites") else ""
     yield (
         f"The longest wait in ms of a command without a conflict: the median of {options['seeds']} seeds, and the"
-        f" worst. Each site sends {options['rate_per_s']:g} commands/s for {options['seconds']:g} s, 2 % of them on one"
-        " key. Raft has its leader before the load."
+        f" worst. Each site sends {options['rate_per_s']:g} commands/s for {options['seconds']:g} s,"
+        f" {100 * LOADS[options['loads'][0]].hot_share:g} % of them on one key."
+        f" Raft has its leader before the load.{sites}"
     )
+
+
+def capacities(result: Result) -> dict[str, float]:
+    """Return each system's highest load up to which the p99 of its writes stays within `P99_MAX_US`."""
+    cells = sorted(Findings(result).cells, key=itemgetter("offered_per_s"))
+    found = dict.fromkeys((cell["protocol"] for cell in cells), 0.0)
+    for system in found:
+        for cell in (cell for cell in cells if cell["protocol"] == system):
+            if flaws(cell) or (cell["kinds"]["writes"]["p99"] or 0) > P99_MAX_US:
+                break
+            found[system] = cell["offered_per_s"]
+    return found
+
+
+def highest_loads(result: Result) -> Pieces:
+    """Yield the `capacities`, each with its p99 and the next load that was tried."""
+    found = Findings(result)
+    p99_us = {(cell["protocol"], cell["offered_per_s"]): cell["kinds"]["writes"]["p99"] for cell in found.cells}
+    rows = [
+        [
+            name_of(system),
+            f"{per_s:,.0f}",
+            whole_ms(p99_us.get((system, per_s))),
+            next((f"{rate:,.0f}" for rate in found.rates if rate > per_s), ABSENT),
+        ]
+        for system, per_s in capacities(result).items()
+    ]
+    within = f"most commands/s with p99 within {whole_ms(P99_MAX_US)} ms"
+    yield Table(["shared cores", within, "its p99", "next load tried"], rows, 1)
 
 
 def throughput(result: Result) -> Pieces:

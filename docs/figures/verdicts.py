@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from docs.figures.faults import RAFTS, ROLES, WAITS, worst_waits
 from docs.figures.parts import PARTS
-from docs.figures.tables import WORDS
+from docs.figures.tables import P99_MAX_US, WORDS, capacities, whole_ms
 from epaxos.bench.report.conclusions import (
     Estimate,
     Findings,
@@ -185,7 +185,14 @@ def _hot(result: Result, matrix: str, load: str) -> Iterator[Finding]:
 
 
 def _saturated(result: Result) -> Iterator[Finding]:
-    """Yield the figures at the highest rate that was really offered. `verdict` refuses them, if the CPUs were full."""
+    """Yield the highest load within a p99, and the figures at the highest rate that was really offered.
+
+    `verdict` refuses those figures if the CPUs were full, since they then show a backlog.
+    """
+    per_s = capacities(result)
+    if per_s["epaxos"] and per_s["raft"]:
+        loads = f"{per_s['epaxos']:,.0f}/s against {per_s['raft']:,.0f}/s within a p99 of {whole_ms(P99_MAX_US)} ms"
+        yield of_runs(loads, [1 / per_s["epaxos"]], [1 / per_s["raft"]])
     sound = [cells for _, _, *cells in Findings(result).duels() if not any(map(flaws, cells))]
     for name, figure in WORDS.items() if sound else ():
         writes = [cell["kinds"]["writes"] for cell in sound[-1]]

@@ -7,7 +7,7 @@ import shlex
 import pytest
 from click.testing import CliRunner
 
-from docs.figures import __main__ as program, pages, verdicts
+from docs.figures import __main__ as program, pages, placements, tables, verdicts
 from docs.figures.parts import OPTIONAL, PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
@@ -40,6 +40,27 @@ def test_every_load_that_raft_wins_gets_a_row_of_verdicts(repository):
     cell["kinds"]["writes"] |= {"p99": 900_000, "p99_interval": [800_000, 950_000]}
     ((title, *_, lost),) = [row for row in verdicts.table(results).rows if row not in before]
     assert "writes, 10 % conflicts" in title and lost.startswith("p99 (")
+
+
+def test_the_highest_load_within_a_p99_ends_at_the_first_load_that_misses_it_or_is_not_really_offered(repository):
+    result = pages.read(repository)["load"]
+    cells = [cell for cell in result["cells"] if cell["protocol"] == "raft"]
+    for cell in cells:
+        cell["kinds"]["writes"]["p99"], cell["lag_us"] = tables.P99_MAX_US, 0
+    assert tables.capacities(result)["raft"] == cells[-1]["offered_per_s"]
+    cells[3]["lag_us"] = 1_000_000
+    assert tables.capacities(result)["raft"] == cells[2]["offered_per_s"]
+    cells[1]["kinds"]["writes"]["p99"] += 1
+    assert tables.capacities(result)["raft"] == cells[0]["offered_per_s"]
+
+
+def test_a_lost_placement_shows_in_the_table_and_in_the_readme(repository):
+    result = pages.read(repository)["placements"]
+    del result["placements"][1:]
+    (placed,) = result["placements"]
+    placed["epaxos"]["one key"]["mean"] = 2 * placed["raft"]["mean"]
+    assert ["one key", "mean", "2.00", "2.00", "2.00", "1"] in next(placements.table(result)).rows
+    assert "to 2.00 times" in placements.sentence(result)
 
 
 def compare_cells(result):
