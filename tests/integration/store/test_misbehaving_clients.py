@@ -289,12 +289,12 @@ class Crowd:
         gateway = site.gateways["CA"]
         self.connections = [Connection(gateway, gateway._server.client(number)) for number in range(size)]
         self.streams = []
-        """Those of the submissions that reach the engine."""
+        """Those of the clients' submissions that reach the engine. The replica's own have the stream 0."""
         queue = gateway.replica._driver.engine.admission.queue
         submit = type(queue).submit
 
         def noted(each, now_us, submission, **rest):
-            if each is queue:
+            if each is queue and submission.stream:
                 self.streams.append(submission.stream)
             submit(each, now_us, submission, **rest)
 
