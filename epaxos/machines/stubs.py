@@ -25,11 +25,13 @@ class StubCheck:
         """The outline of the state that needs no byte, or None once `save` is known to give bytes."""
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Call `load`. Raises MachineError if it has read no chunk, and the machine then saves other bytes."""
+        """Call `load`. Raises MachineError if it has read no chunk of a state, and the machine then saves another."""
         self._machine.load(watched := self._watched(chunks))
         if self._empty is not None:
             self._empty = _outline(self._machine)
-        if getgeneratorstate(watched) == GEN_CREATED and _digest(watched) != _digest(self._machine.frozen_view()):
+        if getgeneratorstate(watched) != GEN_CREATED or (stored := _digest(watched)) == _digest(()):
+            return
+        if stored != _digest(self._machine.frozen_view()):
             raise MachineError(f"{type(self._machine).__name__}.load reads none of its chunks: finish that method")
 
     def _watched(self, chunks: Iterable[bytes]) -> Generator[bytes]:

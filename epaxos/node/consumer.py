@@ -20,7 +20,7 @@ from epaxos.engine.apply.applied_log import SCC_BITS, LogEntry
 from epaxos.engine.apply.log_position import Kind, Origin, Position, tag
 from epaxos.engine.log.texts import TextReader, recent_text, text_of_checkpoint
 from epaxos.engine.snapshot.repair import STEP_US
-from epaxos.errors import LogTruncated, Rejected, Unknown
+from epaxos.errors import LogTruncated, Refused, Rejected, Unknown
 from epaxos.machines.in_force import ReleasedMachine
 from epaxos.machines.spool import Room, Spool
 from epaxos.node.calls.dispatcher import Dispatcher
@@ -113,6 +113,21 @@ async def take_checkpoint(dispatcher: Dispatcher) -> Snapshot:
     """Take a checkpoint, and return it as an empty snapshot. This is for a replica that lacks its machine."""
     number = await dispatcher.checkpoint(awaits_snapshot=False)
     return _placed(Snapshot(number, []), await _driver_of(dispatcher.running))
+
+
+async def take_snapshot(dispatcher: Dispatcher) -> Snapshot:
+    """Have a new snapshot written, and return it.
+
+    If `save` only looks like a stub, the replica stores no snapshot. That is a guess, so the caller still gets one.
+    """
+    try:
+        await dispatcher.checkpoint()
+    except Refused:
+        driver = await _driver_of(dispatcher.running)
+        if driver.hosted is None or (chunks := driver.hosted.doubted_chunks) is None:
+            raise
+        return _placed(Snapshot(driver.engine.snapshots.frozen, [*chunks]), driver)
+    return await read_snapshot(dispatcher)
 
 
 class _RepairWait:

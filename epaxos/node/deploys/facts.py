@@ -210,6 +210,7 @@ def facts_of(driver: Driver) -> Facts:
     snapshots = engine.snapshots
     machine = driver.machine if isinstance(driver.machine, DescribedMachine) else None
     declines_snapshot = machine is not None and machine.declines_snapshot
+    may_lack_save = driver.hosted is not None and driver.hosted.may_lack_save
     is_starting = trio.current_time() < driver.started_s + driver.load_ms / 1e3 + RECONNECT_S
     return Facts(
         name=driver.name,
@@ -233,6 +234,6 @@ def facts_of(driver: Driver) -> Facts:
         common=snapshots.common,
         frozen=snapshots.frozen,
         is_writing=snapshots.is_writing,
-        is_failing=bool(snapshots.status()["snapshot_failure"]),
+        is_failing=may_lack_save or bool(snapshots.status()["snapshot_failure"]),
         durable=driver.store.durable,
     )
