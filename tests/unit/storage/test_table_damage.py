@@ -13,7 +13,7 @@ import lmdb
 import pytest
 
 from epaxos.errors import StorageError
-from epaxos.storage.damage import CorruptKey, SpoiledRecord, scan_garbage
+from epaxos.storage.damage import CorruptKey, SpoiledRecord, scan_garbage, scan_keys
 from epaxos.storage.file_check import check_file
 from epaxos.storage.interface import WriteBatch
 from epaxos.storage.lmdb import Table
@@ -92,6 +92,18 @@ def test_a_start_detects_a_damaged_key_length(store, tmp_path, key):
 def test_a_damaged_value_does_not_fail_lookups_of_absent_neighbouring_keys(store, tmp_path):
     flip(file := tmp_path / "data.mdb", places(file, b"<vote>"), 1)
     assert store.get(b"u") is None and store.get(b"s\0") is None and list(store.scan(b"s\0", b"t")) == []
+
+
+@pytest.mark.parametrize("key_bytes", range(2, 10))
+def test_a_scan_goes_on_after_a_damaged_value_whatever_the_length_of_its_key(tmp_path, monkeypatch, key_bytes):
+    monkeypatch.setattr("epaxos.storage.lmdb.SCAN_RECORDS", 1)
+    records = {b"k" * (key_bytes - 1) + b"%d" % n: b"<value %d>" % n for n in range(6)}
+    with closing(WalStore.open(tmp_path)) as store:
+        store.write(WriteBatch(tuple(records.items()), (), 1))
+    flip(file := tmp_path / "data.mdb", places(file, b"<value "), 1)
+    with closing(Table.open(tmp_path, readonly=True)) as table:
+        assert [key for key, _ in table.framed(b"k", b"l")] == [*records]
+        assert [key for key, _ in scan_keys(table, b"k", b"l")] == [*records]
 
 
 @pytest.fixture
