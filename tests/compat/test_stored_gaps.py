@@ -93,6 +93,19 @@ def test_key_of_a_gap_says_what_a_damaged_value_costs(golden):
     assert raised.value.first == END
 
 
+@pytest.mark.parametrize("after", [(10 << 32) - 1, END - 2])
+def test_reader_does_not_pass_the_empty_sccs_of_a_gap_whose_record_is_missing(golden, after):
+    del golden[GAP.key]
+    with pytest.raises(StorageError, match="fetched entries .* is missing"):
+        history_on(disk_with(golden)).read(after)
+
+
+def test_key_of_a_gap_with_another_length_is_damage(golden):
+    golden[GAP.key[:-2]] = golden.pop(GAP.key)
+    with pytest.raises(StorageError, match="damaged"):
+        stored_gaps(disk_with(golden))
+
+
 def test_gap_of_a_later_version_is_refused(golden):
     with pytest.raises(StorageError, match="a newer release"):
         stored_gaps(disk_with(golden | {GAP.key: cbor2.dumps([2])}))
