@@ -63,21 +63,23 @@ def numbers_of(entries):
     return sorted(int(each.payload.strip(b"\0")) for each in entries)
 
 
-@asynccontextmanager
-async def with_entries(machine=Echo, protocol="epaxos", own=60, version=NEWEST_VERSION, **limits):
-    """Yield a cluster of this cluster version that has some entries, and those entries as IR has them.
-
-    If IR misses an epoch it must fetch, as it must once its peers are on new disks.
-    """
+def refusing_pulls():
+    """In this block IR must fetch if it misses an epoch, as it must once its peers are on new disks."""
     real = PullServer._answer
 
     def answer(server, peer, held):
         server._refuse(peer, held.pull) if peer == IR else real(server, peer, held)
 
+    return patch.object(PullServer, "_answer", answer)
+
+
+@asynccontextmanager
+async def with_entries(machine=Echo, protocol="epaxos", own=60, version=NEWEST_VERSION, **limits):
+    """Yield a cluster of this cluster version that has some entries, and those entries as IR has them."""
     with (
         internal_limits(history_page_bytes=10 * KIB),
         patch("epaxos.testing.virtual.disk.SCHEMA_VERSION", version),
-        patch.object(PullServer, "_answer", answer),
+        refusing_pulls(),
     ):
         async with open_test_cluster(machine, protocol=protocol, limits=LIMITS | limits, round_trip_ms=20) as cluster:
             await write(cluster, range(own))
