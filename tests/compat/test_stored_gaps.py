@@ -96,7 +96,7 @@ def test_key_of_a_gap_says_what_a_damaged_value_costs(golden):
 @pytest.mark.parametrize("after", [(10 << 32) - 1, END - 2])
 def test_reader_does_not_pass_the_empty_sccs_of_a_gap_whose_record_is_missing(golden, after):
     del golden[GAP.key]
-    with pytest.raises(StorageError, match="fetched entries .* is missing"):
+    with pytest.raises(StorageError, match=r"fetched entries .* is missing"):
         history_on(disk_with(golden)).read(after)
 
 
