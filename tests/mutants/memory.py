@@ -73,9 +73,25 @@ _ROWS: Final = {
         engine.test_a_wrong_estimate_refuses_nothing,
     ),
     "uncounted-copies-join-their-source": (
-        (_MEMORY + "headroom", "self._creating.add(slice_.connection_id)", "pass"),
+        (_MEMORY + "headroom", "self._largest[slice_.connection_id] = each_bytes, slice_", "pass"),
         engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,
         TRIES_SINCE,
+        "in two parts",
+        "padded",
+    ),
+    "a-second-half-forgets-the-first": (
+        (_MEMORY + "headroom", "0 if self.is_counted else slice_.growth // 2", "0"),
+        engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,
+        TRIES_SINCE,
+        "together",
+        "renamed",
+    ),
+    "copies-of-sent-words-are-free": (
+        ("kv.growth", " + _copied_words_bytes(packed)", ""),
+        engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,
+        TRIES_SINCE,
+        "in a transaction",
+        "sent",
     ),
     "copies-keep-all": (
         ("kv.keyspace.budget", "self.keep(content_bytes + overhead_bytes)", "pass"),
