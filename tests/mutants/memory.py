@@ -93,6 +93,12 @@ _ROWS: Final = {
         "in a transaction",
         "sent",
     ),
+    "a-second-try-fails-for-earlier-replies": (
+        ("kv.keyspace.budget", "        self.is_postponed |= self._is_crowded\n", ""),
+        room.test_a_write_is_postponed_if_the_replies_of_earlier_scripts_have_taken_its_room,
+        PyKv,
+        "getex k persist",
+    ),
     "copies-keep-all": (
         ("kv.keyspace.budget", "self.keep(content_bytes + overhead_bytes)", "pass"),
         engine.test_pipelined_copies_of_a_new_key_stay_within_the_room,

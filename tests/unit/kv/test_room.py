@@ -63,6 +63,16 @@ def test_a_script_and_the_other_commands_of_its_transaction_share_the_room(machi
 
 
 @both
+@pytest.mark.parametrize("last", [evaluated("return #string.rep('x', 5e6)", b"k"), "getex k persist"])
+def test_a_write_is_postponed_if_the_replies_of_earlier_scripts_have_taken_its_room(machine, last):
+    """This is the second try of a sole voter. No estimate has foreseen these replies."""
+    kv, retried = with_string(machine, 2 * MIB), Allowance(40 * MIB, 20 * MIB)
+    earlier = [evaluated("return string.rep('x', 2^20)", b"k")] * 12
+    assert codes(run(kv, *earlier, last, allowance=retried)) == [*[b"$"] * 12, b""]
+    assert codes(run(kv, last, allowance=retried)) in ([b":"], [b"$"])
+
+
+@both
 def test_the_edits_of_long_strings_in_a_transaction_take_no_room(machine):
     kv = with_string(machine, 20 * MIB)
     assert codes(run(kv, transaction("append k x", "getrange k 0 1"), allowance=ROOM)) == [b"*"]
