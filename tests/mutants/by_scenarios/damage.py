@@ -61,7 +61,7 @@ _ROWS: Final = (
         "epaxos/stranded-by-a-damaged-batch",
         "an-unchecked-state-on-offer",
         "a repair sends a peer to a snapshot that no other replica has compared",
-        ("engine.snapshot.checkpoints", "deleted = self.retention.compacted", "deleted = manifest.number"),
+        ("engine.snapshot.checkpoints", "deleted = self.retention.replaced", "deleted = manifest.number"),
         ("engine.snapshot.send", "if not message.number and isinstance(message, FetchAny):", "if not message.number:"),
     ),
     (
@@ -74,7 +74,7 @@ _ROWS: Final = (
         "epaxos/a-repair-misses-an-announcement",
         "confirmed-and-never-compacted",
         "a repair relies on a snapshot that an earlier incarnation has confirmed, which compaction does not count",
-        ("engine.snapshot.repair", "held = min(held, self._checkpoints.confirmation.holders.common())", "pass"),
+        ("engine.snapshot.repair", "min(held, self._checkpoints.confirmation.holders.common())", "held"),
     ),
     (
         "raft/a-finding-ends-on-proof",

@@ -193,7 +193,7 @@ _ROWS: Final = (
         "an-ignored-snapshot",
         "ignored-without-a-log",
         "a snapshot is ignored after compaction",
-        ("epaxos.engine.snapshot.checkpoints", "if self._applier.executed.gone.sccs:", "if False:"),
+        ("epaxos.engine.snapshot.checkpoints", "if self.history.replaced.sccs:", "if False:"),
     ),
     (
         "another-snapshot-version",
@@ -405,8 +405,8 @@ _ROWS: Final = (
         "a snapshot lacks the version in force",
         (
             "epaxos.engine.sessions.session_table",
-            "self._rows(results=True), *self._later]",
-            "self._rows(results=True)]",
+            "left_out=left_out), *self._later]",
+            "left_out=left_out)]",
         ),
     ),
 )
