@@ -11,6 +11,7 @@ from docs.figures import __main__ as program, pages, placements, tables, verdict
 from docs.figures.parts import OPTIONAL, PARTS
 from epaxos.bench.__main__ import bench
 from epaxos.errors import EpaxosError
+from epaxos.topology import load, planner
 from tests.benchmarks import __main__ as maintainers
 
 
@@ -156,3 +157,13 @@ def test_a_resumed_run_measures_only_the_missing_parts(tmp_path, monkeypatch):
     assert [CliRunner().invoke(program.figures, words + more).exit_code for more in ([], ["--resume"])] == [1, 0]
     assert measured == [*PARTS, measured[1]] and written == [list(PARTS)]
     assert pages.read(tmp_path)["latency"]["provenance"]["commit"] == program.measured_commit()
+
+
+def test_the_plan_is_within_five_percent_of_the_mean_in_each_drawn_placement(repository):
+    result = pages.read(repository)["placements"]
+    matrix = load(result["options"]["matrix"])
+    for each in result["placements"]:
+        sites = each["sites"]
+        for name, conflict in (("2 % conflicts", 0.02), ("one key", 1)):
+            (choice,) = planner.placed(matrix, dict.fromkeys(sites, 1), "epaxos", sites, planner.Mix(conflict), None)
+            assert each["epaxos"][name]["mean"] == pytest.approx(choice.mean_us, rel=0.05), (sites, name)

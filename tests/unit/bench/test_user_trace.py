@@ -24,6 +24,7 @@ from epaxos.bench.load.user_trace import read_trace
 from epaxos.bench.report.charts import Chart
 from epaxos.bench.report.compare import section
 from epaxos.errors import ConfigError
+from epaxos.protocols.epaxos.hot_keys.distances import UNANIMOUS_COST
 from epaxos.topology import load as load_matrix
 from tests.conftest import WITHIN_S
 from tests.support.load import BEGINS_S, Server
@@ -237,7 +238,7 @@ def test_the_plan_counts_the_conflicts_of_each_site_of_a_trace():
     read("\n".join(["at_ms,site,op,keys", *rows]))
     result = run("--trace trace.csv --protocols epaxos")
     writes = result["cells"][0]["kinds"]["writes"]
-    assert writes["computed_medians"] == {"CA": 72_000, "VA": 72_000, "IR": 151_000}
+    assert writes["computed_medians"] == {"CA": UNANIMOUS_COST * 72_000, "VA": 72_000, "IR": UNANIMOUS_COST * 151_000}
     assert writes["computed"] == pytest.approx(writes["mean"], rel=0.07)
     assert "trace.csv: 60 commands in 0.59 s" in result["table"]
 

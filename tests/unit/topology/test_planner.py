@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from epaxos.cli import cli
 from epaxos.errors import ConfigError
+from epaxos.protocols.epaxos.hot_keys.distances import UNANIMOUS_COST
 from epaxos.topology import bounds, load
 from epaxos.topology.planner import Mix, advice, plan
 from epaxos.topology.read_replicas import place
@@ -45,8 +46,9 @@ def test_conflicts_cost_a_round_trip_to_the_core_and_raft_nothing() -> None:
     assert of["raft", "calm"] == of["raft", "rough"]
     for site in GRYFF.sites:
         fast, hot = bounds.epaxos_fast_us(GRYFF, site), max(GRYFF.between_us(site, at) for at in ("CA", "VA", "OR"))
-        assert of["epaxos", "rough"].clients_us[site] == fast + 0.5 * (hot - fast)
-    assert (of["epaxos", "calm"].core, of["epaxos", "calm"].hot_us) == (("CA", "VA", "OR"), 114_200)
+        assert of["epaxos", "rough"].clients_us[site] == fast + 0.5 * (UNANIMOUS_COST * hot - fast)
+    assert of["epaxos", "calm"].core == ("CA", "VA", "OR")
+    assert of["epaxos", "calm"].hot_us == pytest.approx(UNANIMOUS_COST * 114_200)
 
 
 def test_it_says_raft_where_raft_wins() -> None:
@@ -71,7 +73,7 @@ def test_the_fixed_quorum_of_a_plan_follows_the_share_of_conflicts() -> None:
 def test_the_order_of_many_sites_does_not_matter(tmp_path: Path) -> None:
     near, far = [f"near{at}" for at in range(5)], [f"far{at}" for at in range(15)]
     path, placements = tmp_path / "matrix.csv", []
-    line = ["plan", str(path), "--replicas", "7", "--clients", ",".join(near)]
+    line = ["plan", str(path), "--replicas", "7", "--conflicts", "0", "--clients", ",".join(near)]
     for sites in (near + far, far + near):
         pairs = itertools.combinations(sites, 2)
         path.write_text("".join(f"{a},{b},{10 if a in near and b in near else 150}\n" for a, b in pairs))

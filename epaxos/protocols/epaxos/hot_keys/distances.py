@@ -10,6 +10,7 @@ A fixed quorum is a bitmap of lanes here, and 0 stands for none. `fixed_quorum` 
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations
+from operator import mul
 from typing import Final
 
 from epaxos.ids import ReplicaId
@@ -24,6 +25,12 @@ GAIN_MIN: Final = 0.03
 """The share of the contended batches' latency that another fixed quorum must save, to be adopted for their sake."""
 HARM_US: Final = 5_000
 """The latency that another fixed quorum must save the other batches, over all sites, to be adopted for their sake."""
+UNANIMOUS_COST: Final = 1.035
+"""The mean time of a contended batch with a fixed quorum, in round trips to its farthest member.
+
+Delays vary, so the batch is held beyond its usual transit time, and some late batches need votes. The figure is fitted
+to the simulated links under a light load. So only `predict` uses it, and the choice of the quorum does not.
+"""
 VOTED_COST: Final = 1.75
 """The measured time of a contended batch without a fixed quorum, in round trips to a fast quorum."""
 CENTRAL_COST: Final = 1.125
@@ -57,18 +64,21 @@ class Distances:
             self._known_us[fixed] = {site: self._at_site_us(site, lanes) for site in self._rtt_us}
         return self._known_us[fixed]
 
+    def is_near(self, site: ReplicaId) -> bool:
+        """True if a site has a majority within `NEAR_US`, so that it never schedules a batch."""
+        return self._ascending_us[site][self._sizes.slow - 1] < NEAR_US
+
     def _at_site_us(self, site: ReplicaId, lanes: Sequence[ReplicaId]) -> tuple[float, float]:
         """Return the two times at one site.
 
-        A site that has a majority within `NEAR_US` never schedules a batch. Its contended batch takes a round trip to a
-        fast quorum, and then one to a majority.
+        If the site `is_near`, its contended batch takes a round trip to a fast quorum, and then one to a majority.
         """
         sizes = self._sizes
         fast_us = self._ascending_us[site][sizes.fast - 1]
         slow_us = self._ascending_us[site][sizes.slow - 1]
         members_us = sorted(map(self._rtt_us[site].__getitem__, lanes))
         immediate_us = max(fast_us, members_us[sizes.f - 1]) if lanes and site not in lanes else fast_us
-        if slow_us < NEAR_US:
+        if self.is_near(site):
             return immediate_us, fast_us + slow_us
         if not lanes:
             return immediate_us, VOTED_COST * fast_us
@@ -104,8 +114,7 @@ class Distances:
         """Return a lower bound of one site's mean latency under each majority. It depends on the farthest member."""
         row = [self._rtt_us[site][each] for each in eligible]
         lower_us = {us: min(us, self._ascending_us[site][self._sizes.fast - 1]) for us in row}
-        is_near = self._ascending_us[site][self._sizes.slow - 1] < NEAR_US
-        bounds_us = lower_us if is_near else {us: (1 - share) * lower_us[us] + share * us for us in row}
+        bounds_us = lower_us if self.is_near(site) else {us: (1 - share) * lower_us[us] + share * us for us in row}
         return map(bounds_us.__getitem__, map(max, combinations(row, self._sizes.slow)))
 
     def is_worthwhile(self, present: int, other: int, share: float, busy: Collection[ReplicaId]) -> bool:
@@ -127,4 +136,5 @@ def predict(rtt_us: Sequence[Sequence[int]], share: float, busy: Collection[Repl
         if distances.is_worthwhile(fixed, best, contended, loaded):
             fixed = best
     uncontended_us, contended_us = zip(*distances.latencies_us(fixed).values(), strict=True)
-    return Prediction(members(fixed), uncontended_us, contended_us)
+    costs = (UNANIMOUS_COST if fixed and not distances.is_near(site) else 1 for site in sites)
+    return Prediction(members(fixed), uncontended_us, tuple(map(mul, costs, contended_us)))
