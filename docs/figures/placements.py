@@ -14,6 +14,11 @@ def _ratios(result: Result, load: str, figure: str) -> list[float]:
     return sorted(each["epaxos"][load][figure] / each["raft"][figure] for each in result["placements"])
 
 
+def _lost(result: Result) -> str:
+    ratios = [each for load in LOADS for each in _ratios(result, load, "mean")]
+    return f"Raft wins {sum(each > LOSS for each in ratios)} of the {len(ratios)} means of {len(LOADS)} loads"
+
+
 def table(result: Result) -> Pieces:
     """Yield a row for each load and figure, with the range of the ratios and the number of Raft's wins."""
     rows = [
@@ -34,7 +39,7 @@ def table(result: Result) -> Pieces:
     yield (
         f"{sizes.total()} placements from `{options['matrix']}`: {drawn}. Each load has"
         f" {options['rate_per_s']:g} writes/s in all, for {options['seconds']:g} s, so p99 is rough. The sample report"
-        " has each placement."
+        f" has each placement. {_lost(result)}."
     )
 
 
@@ -43,7 +48,7 @@ def sentence(result: Result) -> str:
     ratios = sorted(each for load in LOADS for each in _ratios(result, load, "mean"))
     return (
         f"Over [{len(result['placements'])} drawn placements](docs/reference/results.md#drawn-placements) in virtual"
-        f" time, the mean is {ratios[0]:.2f} to {ratios[-1]:.2f} times Raft's."
+        f" time, the mean is {ratios[0]:.2f} to {ratios[-1]:.2f} times Raft's. {_lost(result)}."
     )
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import replace
+from operator import itemgetter
 from typing import Final
 
 from docs.figures import placements
@@ -35,7 +36,7 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     yield (
         f"Real processes sharing {hardware}, linked by {_BACKENDS[results['latency']['backend']]}. The leader is at"
         f" its best site. The load is {latency.rates[0]:.0f} commands/s:"
-        f" {latency.cells[0]['about']}.{_caveat(results['latency'])}"
+        f" {latency.cells[0]['about']}.{_caveat(results)}"
     )
     names = [name for name in WORDS if latency.cells[0]["kinds"]["writes"][name] is not None]
     title = " / ".join(WORDS[name] for name in names)
@@ -43,10 +44,17 @@ def headline(results: Mapping[str, Result], hardware: str) -> Pieces:
     yield Table(["five regions, ms", *map(name_of, _SYSTEMS)], rows, 1)
 
 
-def _caveat(latency: Result) -> str:
-    """Return a sentence if the figures were measured on a Python that this release refuses."""
-    python = tuple(map(int, latency["provenance"]["python"].split(".")[:2]))
-    return " These figures are from an earlier release." if python < (3, 14) else ""
+def remeasured(results: Mapping[str, Result]) -> list[str]:
+    """Return the parts that were measured on later code than the first part to be measured."""
+    first = min((each["provenance"] for each in results.values()), key=itemgetter("at"))
+    return [name for name, each in results.items() if each["provenance"]["commit"] != first["commit"]]
+
+
+def _caveat(results: Mapping[str, Result]) -> str:
+    """Return a sentence if other parts were measured on later code than the five regions."""
+    later = remeasured(results)
+    version = results["latency"]["provenance"]["epaxos"]
+    return f" The five regions were measured on {version}." if later and "latency" not in later else ""
 
 
 def chart(latency: Result) -> Chart:

@@ -61,7 +61,18 @@ def test_a_lost_placement_shows_in_the_table_and_in_the_readme(repository):
     (placed,) = result["placements"]
     placed["epaxos"]["one key"]["mean"] = 2 * placed["raft"]["mean"]
     assert ["one key", "mean", "2.00", "2.00", "2.00", "1"] in next(placements.table(result)).rows
-    assert "to 2.00 times" in placements.sentence(result)
+    assert "to 2.00 times Raft's. Raft wins 1 of the 3 means of 3 loads" in placements.sentence(result)
+
+
+def test_the_pages_say_which_parts_were_measured_on_later_code(repository):
+    results = pages.read(repository)
+    page = "<!-- figure age -->\n<!-- end -->\n<!-- figure headline -->\n<!-- end -->"
+    for each in results.values():
+        each["provenance"] |= {"commit": "a", "epaxos": "1.2.3", "at": "2020"}
+    assert pages.filled(page, results).count("1.2.3") == 1
+    results["hot"]["provenance"] |= {"commit": "b", "at": "2021"}
+    text = " ".join(pages.filled(page, results).split())
+    assert "later code than 1.2.3: `hot`." in text and "five regions were measured on 1.2.3" in text
 
 
 def compare_cells(result):
