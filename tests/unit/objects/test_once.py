@@ -1,6 +1,7 @@
 """The rows of `writes(once=…)` in one machine, and their stored format."""
 
 from dataclasses import dataclass
+from http import HTTPMethod
 from uuid import UUID
 
 import cbor2
@@ -126,6 +127,17 @@ def test_once_tells_requests_apart_and_runs_those_without_a_key():
     assert [call(machine, "buy", "a", *each) for each in requests] == [*range(1, len(requests) + 1)]
     with pytest.raises(TypeError, match="`once` names key, so it is a str, bytes, int, UUID or None, not float"):
         call(machine, "buy", "a", "u", 1.5)
+
+
+@pytest.mark.parametrize("default", [UUID(int=7), HTTPMethod.POST, "x" * 100], ids=["UUID", "enum", "long"])
+def test_once_counts_a_default_that_the_signature_in_the_log_lacks(default):
+    class Tenants(Shop):
+        @epaxos.writes("key", once=("tenant", "key"), keep_s=60)
+        def sell(self, key, tenant=default):
+            return self.buy("a", "ann", key)
+
+    machine = SortingMachine(Tenants)
+    assert [call(machine, "sell", *each) for each in (["k"], ["k"], ["k", default], ["k", "other"])] == [1, 1, 1, 2]
 
 
 def test_once_removes_rows_only_in_a_write_of_the_whole_state():
