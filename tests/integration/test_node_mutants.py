@@ -1091,6 +1091,24 @@ MUTANTS = {
         "self._needs_state or self._repeats or",
         "self._needs_state or",
     ),
+    "a-projection-trusts-the-checkpoint-in-a-saved-position": (
+        "objects/project an_earlier_checkpoint",
+        "objects.service.projection",
+        "start.checkpoint if start.kind is Kind.CHECKPOINT else None",
+        "start.checkpoint",
+    ),
+    "a-projection-goes-back-before-a-call-that-it-cannot-know": (
+        "objects/project does_not_go_back",
+        "objects.service.projection",
+        "self._passed = _position_of(entry.position)",
+        "pass",
+    ),
+    "a-learner-leaves-its-pin-behind": (
+        "objects/project pins_no_snapshot",
+        "engine.snapshot.transfer",
+        "(is_between_fetches or is_pulling)",
+        "is_between_fetches",
+    ),
 }
 """Name -> (the file and a part of the name of the test, module, right text, wrong text)."""
 

@@ -48,21 +48,24 @@ class Updates[T: Replicated]:
     def __init__(self, handle: Replicated | Proxy, after: str) -> None:
         self._handle = handle
         self._binding = binding_of(handle)
-        self._last_state: str | None = None
-        """The position of the last state. To give that state again would only lead to the same gap."""
+        self._passed: Position | None = None
+        """The last state, or a later call that is not known. A snapshot up to there would lead to the same gap."""
         self._begin(after)
         self._needs_state = not after or "." in after  # `follow` may stop within an entry
 
     def _begin(self, after: str) -> None:
-        start = Position.parse(after.partition(".")[0]) if after else Position(Kind.CHECKPOINT, 0)
+        start = _position_of(after)
         self._given = after
         """The position of the last update."""
         self._start = after
         self._entries: Any = None
         """The reader of the log after `_start`, once it is needed."""
         self._calls: list[Call] = []
-        self._checkpoint = start.checkpoint
-        """All entries before this checkpoint are given, or in `_calls`."""
+        self._checkpoint = start.checkpoint if start.kind is Kind.CHECKPOINT else None
+        """All entries before this checkpoint are given, or in `_calls`.
+
+        It is None until an entry tells it, since after damage a position names an earlier checkpoint than it follows.
+        """
         self._had = set[str]() if start.kind is Kind.CHECKPOINT else None
         """The ids of such entries after `_checkpoint`, or None if they are not known."""
         self._repeats = set[str]()
@@ -105,7 +108,7 @@ class Updates[T: Replicated]:
         snapshot = await self._snapshot()
         state: Any = state_of(self._binding.make, snapshot.chunks)
         self._begin(snapshot.position)
-        self._last_state = snapshot.position
+        self._passed = _position_of(snapshot.position)
         self._needs_state = False
         return state, [], snapshot.position
 
@@ -114,9 +117,15 @@ class Updates[T: Replicated]:
         with suppress(Rejected):
             return cast(Snapshot, await settled(self._binding.replica.snapshot(fresh=True)))
         snapshot = cast(Snapshot, await settled(self._binding.replica.snapshot()))
-        if snapshot.position == self._last_state or (self._given and not snapshot.checkpoint):
+        if not self._leads_further(_position_of(snapshot.position)):
             raise Rejected("busy", "it needs the next snapshot, which only a voter with a quorum can ask for")
         return snapshot
+
+    def _leads_further(self, snapshot: Position) -> bool:
+        passed = self._passed
+        if not snapshot.checkpoint:
+            return passed is None and not self._given
+        return passed is None or passed.cluster != snapshot.cluster or passed.checkpoint < snapshot.checkpoint
 
     async def _read(self) -> Update[T] | None:
         if self._entries is None:
@@ -136,6 +145,8 @@ class Updates[T: Replicated]:
         return None, calls, position
 
     def _add(self, entry: LogEntry) -> None:
+        if self._checkpoint is None:
+            self._checkpoint = entry.checkpoint
         self._pass(entry.checkpoint)
         if entry.checkpoint < self._checkpoint or entry.id in self._repeats:
             self._repeats.discard(entry.id)
@@ -146,10 +157,11 @@ class Updates[T: Replicated]:
         self._calls += calls
         if unknown := [call.error for call in calls if isinstance(call.error, Unknown)]:
             self._needs_state = True  # only the state has the effect of that call
+            self._passed = _position_of(entry.position)
             raise unknown[0]  # for the log, and for a pause between snapshots
 
     def _pass(self, checkpoint: int) -> None:
-        if checkpoint > self._checkpoint:
+        if self._checkpoint is not None and checkpoint > self._checkpoint:
             self._checkpoint = checkpoint
             self._had = set()
             self._repeats = set()
@@ -164,3 +176,7 @@ class Updates[T: Replicated]:
         self._repeats = set(self._had)
         self._start = error.first
         self._entries = None
+
+
+def _position_of(text: str) -> Position:
+    return Position.parse(text.partition(".")[0]) if text else Position(Kind.CHECKPOINT, 0)

@@ -10,6 +10,7 @@ import trio
 
 import epaxos
 from epaxos.bench.harness.ports import free_ports
+from epaxos.engine.apply.log_position import Position
 from epaxos.objects import changes
 from epaxos.objects.service import projection
 from epaxos.objects.service.projection import CALLS_MAX
@@ -17,6 +18,8 @@ from epaxos.testing import cluster
 from epaxos.testing.fixtures import serve_object as serve_object
 from tests.support.cluster import until
 from tests.support.deploys import Shop, Workers, open_shop
+
+READ_REPLICA = '[[replica]]\nname = "RR"\npeer = "127.0.0.1:7409"\nclient = "127.0.0.1:6409"\nread_replica = true\n'
 
 
 class Meter(epaxos.Replicated):
@@ -124,6 +127,76 @@ async def test_project_gives_a_position_after_a_quiet_failover_and_outlasts_an_o
         await sites.start(Shop)
         await shop.buy(-1)
         await table.check(shop)
+
+
+@pytest.mark.trio
+async def test_project_repeats_no_call_after_a_position_that_names_an_earlier_checkpoint(autojump_clock, monkeypatch):
+    """A replica gives such a position if the record with the checkpoint is damaged."""
+    async with with_a_worker(monkeypatch) as (sites, shop, nursery):
+        await rest(sites)
+        first = Table()
+        async with trio.open_nursery() as earlier:
+            earlier.start_soon(first.keep, shop)
+            await until(lambda: first.states)
+            await buy_at_once(sites, "CA")
+            await first.check(shop)
+            earlier.cancel_scope.cancel()
+        saved = Position.parse(first.position)
+        table = Table(first.orders, saved._replace(checkpoint=saved.checkpoint - 1).text)
+        nursery.start_soon(table.keep, shop)
+        await buy_at_once(sites, "CA")
+        await table.check(shop)
+        await sites.stop("CA", kill=True)
+        await buy_at_once(sites, "VA")
+        await table.check(shop)
+
+
+@pytest.mark.trio
+async def test_project_does_not_go_back_to_a_state_before_a_call_that_it_cannot_know(autojump_clock, monkeypatch):
+    async def take_a_snapshot_later():
+        await trio.sleep(5)
+        await sites.replica("CA").snapshot(fresh=True)
+
+    async with open_shop(more=READ_REPLICA) as sites, trio.open_nursery() as nursery:
+        await rest(sites)
+        await sites.start(Shop, "RR")
+        await until(lambda: "RR" in sites.at)
+        updates = epaxos.project(sites.at["RR"], after="")
+        await anext(updates)
+        await sites.replica("CA").snapshot(fresh=True)
+        await sites.at["CA"].buy(-1)
+        while not (await anext(updates))[1]:
+            pass
+        monkeypatch.setattr(changes, "_outcomes", lambda entry, count: [epaxos.Unknown("it is lost")] * count)
+        await sites.at["CA"].buy(-2)
+        nursery.start_soon(take_a_snapshot_later)
+        assert {-1, -2} <= (await anext(updates))[0].prices.keys()
+
+
+@pytest.mark.trio
+async def test_a_read_replica_pins_no_snapshot_after_its_fetch(autojump_clock):
+    """It fetches from one voter, and then pulls from another. The first could give `project` no fresh snapshot."""
+
+    def pinned():
+        engines = {name: sites.replica(name).dispatcher.driver.engine for name in ("CA", "VA", "IR")}
+        return [name for name, engine in engines.items() if engine.checkpoints.retention.snapshot_pins.numbers()]
+
+    async def write():
+        while True:
+            await sites.at["CA"].buy(next(sites.orders))
+
+    async with open_shop(more=READ_REPLICA) as sites, trio.open_nursery() as nursery:
+        await sites.replica("CA").snapshot(fresh=True)
+        nursery.start_soon(write)
+        for name, delay_us in ("CA", 1_000_000), ("VA", 60_000), ("IR", 60_000):
+            sites.cluster.network.delay(name, "RR", us=delay_us)
+        await sites.start(Shop, "RR")
+        await until(pinned)
+        sites.cluster.network.delay("CA", "RR", us=100)
+        await until(lambda: sites.count("state_fetched"))
+        await trio.sleep(5)
+        assert not pinned()
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.trio
