@@ -26,11 +26,10 @@ from unittest.mock import patch
 import trio
 
 import epaxos
-from epaxos.engine.snapshot.pins import PIN_US
 from epaxos.objects.proxy import Proxy
 from epaxos.objects.service.once import ONCE_SINCE
 from tests.search.operations.embedded import steps
-from tests.search.operations.embedded.life import SERVES_WITHIN_S, check_alive, handle_of
+from tests.search.operations.embedded.life import check_alive, handle_of
 from tests.search.operations.embedded.object_life import Board, ObjectLife
 from tests.search.operations.hosts import PROCESS
 from tests.search.operations.ledger import demand
@@ -193,7 +192,7 @@ class ServiceLife(ObjectLife):
         demand(all(len({*each}) == 1 for each in self.items.values()), "a task has two items")
         demand(not self.early, f"a task begins early: {self.early}")
         demand(not (lost := {run for run in runs if run.method == "order"} - self.returned), f"a task is lost: {lost}")
-        await replica.dispatcher.checkpoint(awaits_snapshot=False)  # to compare states, and for a read replica's table
+        await replica.snapshot(fresh=True)  # the replicas compare it, and a read replica's projection may wait for it
         names = _WORKER, *(host.name for host in self.cluster.hosts)
         behind = [name for name in names if self.tables[name].runs != Counter(runs)]
         return not behind or f"the projections of {behind} differ from the state"
@@ -224,14 +223,6 @@ async def _finish_the_upgrade(life: ServiceLife) -> None:
     )
     life.is_older = False
     await life.until(partial(life.at, life.rng.choice(life.voters), finish), "an upgrade cannot be finished")
-
-
-async def _come_to_rest(life: ServiceLife) -> None:
-    """A projection may wait for a fresh snapshot, and that for the end of a pin which a peer has left behind."""
-    end_s = trio.current_time() + PIN_US / 1e6 + SERVES_WITHIN_S
-    while (found := await life.at(life.voters[0], life.check)) is not True:
-        demand(trio.current_time() < end_s, f"a service does not come to rest: {found}")
-        await trio.sleep(1)
 
 
 def _as_the_last_release(life: ServiceLife) -> AbstractContextManager[object]:
@@ -282,4 +273,4 @@ async def play(life: ServiceLife, taken: list[str]) -> None:
         life.tell("-- the end")
         await steps._finish(life, [])
         async with life.worker():
-            await _come_to_rest(life)
+            await life.until(partial(life.at, life.voters[0], life.check), "a service does not come to rest")
