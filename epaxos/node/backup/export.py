@@ -23,7 +23,7 @@ from epaxos.engine.snapshot.backups import (
 from epaxos.engine.snapshot.history_offer import first_offered
 from epaxos.engine.snapshot.memory_copy import MemoryCopy
 from epaxos.engine.snapshot.pins import PIN_US
-from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome
+from epaxos.engine.snapshot.requests import AskCheckpoint, Outcome, WithdrawCheckpoint
 from epaxos.engine.snapshot.snapshots import SnapshotManifest
 from epaxos.engine.submission import UnthrottleSnapshot
 from epaxos.engine.turn import Input
@@ -179,7 +179,8 @@ class Exports:
         if is_stale:
             export.measure_age()
         elif self.ends_at_snapshot or self._engine.snapshots.lacks_first:
-            self._put(AskCheckpoint(export.on_checkpoint, self._timeout_us, awaits_snapshot=False))
+            export.asked = AskCheckpoint(export.on_checkpoint, self._timeout_us, awaits_snapshot=False)
+            self._put(export.asked)
         else:
             self._put(BeginBackup(export, 0, pack_barrier(), 1, deadline_us, export.owner, export.pinned))
         return handle
@@ -199,6 +200,8 @@ class Exports:
     def _end(self, handle: str) -> None:
         if export := self._open.pop(handle, None):
             self._put(Unpin(export.owner))
+            if export.asked is not None:
+                self._put(WithdrawCheckpoint(export.asked))
 
 
 class _Export:
@@ -212,6 +215,8 @@ class _Export:
         self.owner = owner
         self._origin = origin
         self._code_at = code_at
+        self.asked: AskCheckpoint | None = None
+        """The request for the backup's own checkpoint, if it needs one."""
         self.used_us = now_us()
         self._measures_since_us: int | None = None
         """The time from which a stale backup has waited for the age of the state, or None if it does not wait."""
