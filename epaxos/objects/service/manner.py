@@ -5,13 +5,15 @@ import inspect
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from queue import SimpleQueue
 from typing import Any, NamedTuple, cast
 
+import outcome
 import trio
 
 from epaxos.node.embedding.context_manager import runs_trio
 from epaxos.objects.proxy import AsyncHandle
+from epaxos.runtime import threads
 from epaxos.runtime.nursery import bare_nursery
 
 type Loop = Callable[[], Coroutine[Any, Any, None]]
@@ -33,11 +35,12 @@ def blocking[R](coroutine: Coroutine[Any, Any, R]) -> R:
 
 
 async def _in_threads(loop: Loop, count: int) -> None:
-    pool = ThreadPoolExecutor(count, "epaxos-work")
-    running = [pool.submit(lambda: blocking(loop())) for _ in range(count)]
-    pool.shutdown(wait=False)  # Ctrl-C must reach the handle's block, whose end ends the threads
-    for each in wait(running, return_when=FIRST_EXCEPTION).done:
-        each.result()
+    """No thread is joined: Ctrl-C must reach the handle's block, whose end ends the threads."""
+    ended = SimpleQueue[outcome.Outcome[None]]()
+    for _ in range(count):
+        threads.start("epaxos-work", lambda: ended.put(outcome.capture(blocking, loop())))
+    for _ in range(count):
+        ended.get().unwrap()
 
 
 async def _in_asyncio(loop: Loop, count: int) -> None:
