@@ -100,9 +100,9 @@ class Precheck:
         """Queue a submission, or reject it while the disk is behind or if the session that it opens is refused.
 
         While the disk is full, or any replica is at its memory limit, only commands that do not make the state grow are
-        queued, such as reads and deletes: once a write is proposed, no replica can refuse it. Scripts are queued too,
-        since their batch says that they must not make the state grow. Deletes, scripts and some reads are logged, so a
-        disk that fills further refuses them as well, at the marks of `space.py`.
+        queued, such as reads and deletes: once a write is proposed, no replica can refuse it. Commands that the
+        machine can undo are queued too, since their batch says that they must not make the state grow. Those, deletes
+        and some reads are logged, so a disk that fills further refuses them as well, at the marks of `space.py`.
 
         Barriers and submissions without a client are always queued. A barrier may be the checkpoint or the change of
         members that frees space. A submission without a client cleans up what a client has left behind.

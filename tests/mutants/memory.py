@@ -207,7 +207,7 @@ _ROWS: Final = {
         engine.fill_memory,
     ),
     "scripts-take-the-space-of-deletes": (
-        (_MEMORY + "pressure", "Demand.SCRIPT if", "Demand.DELETE if"),
+        (_MEMORY + "pressure", "Demand.UNDOABLE if", "Demand.DELETE if"),
         engine.test_scripts_leave_the_last_space_of_a_disk_to_deletes,
     ),
     "endless-first-tries": (

@@ -201,7 +201,7 @@ def _needed_by_absent(driver: Driver) -> int:
         return 0
     if (newest := engine.snapshots.newest) is None:
         return 1
-    return 0 if engine.epoch_log.is_present(newest.positions[-1]) else newest.number + 1
+    return 0 if engine.snapshots.is_of_this_epoch(newest) else newest.number + 1
 
 
 def facts_of(driver: Driver) -> Facts:

@@ -65,7 +65,7 @@ class Demand(Enum):
     """A logged read of named keys."""
     SCAN = auto()
     """A logged read of the whole state, by which an operator finds the keys to delete."""
-    SCRIPT = auto()
+    UNDOABLE = auto()
     """A script, which is undone if it makes the state grow. It is logged even then, so it is refused before deletes."""
     DELETE = auto()
     """A command that does not make the state grow."""
@@ -180,14 +180,14 @@ class MemoryPressure(Sleeper):
             return Demand.SCAN if is_whole else Demand.READ
         growing = self._growing(command)
         if growing:
-            return Demand.SCRIPT if self._undoes(growing) else Demand.WRITE
+            return Demand.UNDOABLE if self._undoes(growing) else Demand.WRITE
         ops = [entry.op for entry in command if entry.op < SESSION_OPEN_OP]
         is_bare = len(ops) == 1 and ops[0] in self._harmless  # neither a transaction nor a script
         return Demand.CLEAR if is_whole and is_bare else Demand.DELETE
 
     def takes(self, demand: Demand) -> bool:
         """True if the memory of all voters can afford such a command."""
-        if demand in (Demand.READ, Demand.SCRIPT):
+        if demand in (Demand.READ, Demand.UNDOABLE):
             return not self._has_too_many_keys
         if demand is Demand.DELETE:  # deletes are refused last: only they may make a snapshot fit the disk
             return not self._has_too_many_keys or self._keys_bytes <= self._gauge.reported_bytes
