@@ -212,8 +212,9 @@ class Stream:
         if name == b"strlen":
             return (name, key)
         if name == b"setrange":
-            offset = self.number() if self.rng.random() < 0.9 else self.rng.choice((b"33554432", b"33554431"))
-            return (name, key, offset, self.word() + b"zz" if offset.startswith(b"335") else self.word())
+            # Between 32 and 512 MiB, our bound undoes a script or a transaction. Beyond, the error is that of Redis.
+            offset = self.number() if self.rng.random() < 0.9 else self.rng.choice((b"536870912", b"536870911"))
+            return (name, key, offset, self.word() + b"zz" if offset.startswith(b"536") else self.word())
         return (name, key, self.number(), self.number())
 
     def _generic(self) -> Words:

@@ -45,10 +45,10 @@ async def send(cluster: Cluster, *words: str) -> Any:
     """Carry out a change through the admin command, and return its last state."""
     head = [b"EPAXOS", b"CHANGE", b"%d" % now_us()]
     assert needs_admin([*head, b"START", b"60", *map(str.encode, words)])
-    reply = admin.answer(cluster.replicas["CA"], [*head, b"START", b"60", *map(str.encode, words)], {})
+    reply = admin.answer(cluster.replicas["CA"], [*head, b"START", b"60", *map(str.encode, words)], {}, None)
     while reply.startswith(b"$") and (job := json.loads(reply.split(b"\r\n")[1]))["state"] in ("waiting", "proposed"):
         await trio.sleep(0.1)
-        reply = admin.answer(cluster.replicas["CA"], head, {})
+        reply = admin.answer(cluster.replicas["CA"], head, {}, None)
     return job["text"] if reply.startswith(b"$") and job["error"] else reply.decode()
 
 

@@ -371,7 +371,8 @@ async def test_replace_member_awaits_a_slow_commit_until_its_timeout(
         lines.append(line)
 
     lines: list[str] = []
-    async with running(small(cluster_text(3), protocol, request_timeout_ms=1_000)) as cluster:
+    # The peers take a snapshot when they enter the epoch without CA. They keep the log for it, as they do by default.
+    async with running(small(cluster_text(3), protocol, request_timeout_ms=1_000, away_bytes=1 << 20)) as cluster:
         join(cluster, "OR")
         await until(lambda: named(cluster, "CA", "learner") == "OR")
         replace_ir = partial(cluster.replicas["CA"].replace_member, "IR", "OR", progress=progress)

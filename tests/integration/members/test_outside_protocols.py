@@ -5,6 +5,7 @@ import pytest
 import epaxos
 from epaxos.node.membership.role import Membership
 from tests.support.cluster import caught_up, running, small, until, write
+from tests.support.filler import head_of
 from tests.support.packages import mencius, offering
 
 pytestmark = pytest.mark.trio
@@ -31,7 +32,7 @@ async def test_mencius_serves_without_a_replica_and_compacts_its_log(autojump_cl
         await write(cluster, "CA", 90, 5)
         await caught_up(cluster)
         for replica in cluster.replicas.values():
-            assert [int(each.rstrip(b"\0")) for each in replica.machine.commands] == list(range(95))
+            assert [int(head_of(each)) for each in replica.machine.commands] == list(range(95))
 
 
 def ir_lacks_the_package(monkeypatch):

@@ -215,7 +215,7 @@ async def test_a_dry_run_gives_the_answer_and_changes_nothing(autojump_clock: Mo
 async def test_a_dry_run_over_the_admin_port(autojump_clock: MockClock, cluster: Cluster) -> None:
     def ask(*words: bytes) -> Any:
         return json.loads(
-            admin.answer(cluster.replicas["CA"], [b"EPAXOS", b"CHANGE", b"t", *words], {}).split(b"\r\n")[1]
+            admin.answer(cluster.replicas["CA"], [b"EPAXOS", b"CHANGE", b"t", *words], {}, None).split(b"\r\n")[1]
         )
 
     ask(b"CHECK", b"60", b"remove", b"VA")
