@@ -1,7 +1,6 @@
 """Limits are raised one replica at a time, with large commands in flight."""
 
 import pytest
-import trio
 
 from tests.support.cluster import History, running, small, until
 from tests.support.filler import filler
@@ -28,13 +27,17 @@ async def test_replica_with_low_limits_takes_and_relays_a_large_batch(autojump_c
 
 
 async def test_read_replica_gets_a_command_above_the_link_queue_of_its_source(autojump_clock, cluster_text):
-    text, retained = cluster_text(2), {"checkpoint_bytes": 32 << 20}
+    text, retained = cluster_text(2), {"checkpoint_bytes": 64 << 20}
     async with running(small(text, link_queue_bytes=2 << 20, **retained)) as cluster:
-        cluster.files["CA"] = small(text, batch_bytes=8 << 20, frame_bytes=9 << 20, **retained)
+        cluster.files["CA"] = small(text, batch_bytes=15 << 20, frame_bytes=16 << 20, **retained)
         await restart(cluster, History, "CA")
         cluster.add("JP")
+        cluster.network.delay("VA", "JP", us=50_000)  # so that the window of a pull outgrows the queue
+        cluster.network.wire("VA", "JP").window_bytes = 1 << 20
         cluster.launch("JP", read_replica=True, source="VA")
         await until(lambda: "JP" in cluster.replicas)
-        await put(cluster, "CA", filler(7_000_000))
-        with trio.fail_after(10):
-            assert len((await anext(cluster.replicas["JP"].log())).payload) == 7_000_000
+        await put(cluster, "CA", command := filler(14_000_000))
+        entry = await cluster.replicas["JP"].log().poll(10)
+        assert entry is not None and entry.payload == command
+        links = cluster.replicas["VA"].dispatcher.driver.membership.roster.peers.values()
+        assert next(each for each in links if each.name == "JP").outbox.dropped, "the queue has overflowed"
