@@ -140,6 +140,16 @@ def test_once_counts_a_default_that_the_signature_in_the_log_lacks(default):
     assert [call(machine, "sell", *each) for each in (["k"], ["k"], ["k", default], ["k", "other"])] == [1, 1, 1, 2]
 
 
+def test_once_runs_each_call_that_leaves_an_empty_default_out():
+    class Loose(Shop):
+        @epaxos.writes(once="key", keep_s=60)
+        def sell(self, seat="a", key: str = None, /):  # noqa: RUF013  # as people write it
+            return self.buy(seat, "ann", key)
+
+    machine = SortingMachine(Loose)
+    assert [call(machine, "sell", *each) for each in (["a"], ["a"], [])] == [1, 2, 3]
+
+
 def test_once_removes_rows_only_in_a_write_of_the_whole_state():
     """Another replica may yet run a repeat that was proposed before the end."""
     call(machine := SortingMachine(Shop), "buy", "a", "ann", "k")
