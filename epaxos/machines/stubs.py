@@ -55,9 +55,12 @@ def _digest(chunks: Iterable[bytes]) -> bytes:
 
 
 def _outline(machine: StateMachine) -> dict[str, float]:
-    """Return the numbers and the sizes among the attributes of a machine, unless they are 0."""
+    """Return the numbers and the sizes among the attributes of a machine, unless they are 0.
+
+    A machine that is itself a container, such as a list, has its own size under the empty name.
+    """
     state = object.__getstate__(machine)
     in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
-    attributes = {**(in_dict or {}), **(in_slots or {}), "version_in_force": None}
+    attributes = {**(in_dict or {}), **(in_slots or {}), "version_in_force": None, "": machine}
     measures = {name: len(each) if isinstance(each, _SIZED) else each for name, each in attributes.items()}
     return {name: each for name, each in measures.items() if isinstance(each, int | float) and each}

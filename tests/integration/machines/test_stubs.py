@@ -48,6 +48,14 @@ class Slotted(Unsaved):
         self.count = 0
 
 
+class Listed(list, Unfinished):
+    """Its state is the list itself, as in the README."""
+
+    def apply(self, command):
+        self.append(command)
+        return b"%d" % len(self)
+
+
 class Queue(epaxos.StateMachine):
     """A command adds an item, or removes it. The counter is rightly not saved."""
 
@@ -97,7 +105,7 @@ async def test_stub_of_load_is_refused_and_the_finished_method_finds_the_state(a
         assert await propose(cluster) == b"2"
 
 
-@pytest.mark.parametrize("stub", [Unsaved, Unfinished, Slotted])
+@pytest.mark.parametrize("stub", [Unsaved, Unfinished, Slotted, Listed])
 async def test_stub_of_save_keeps_the_log_for_itself_and_for_the_finished_method(autojump_clock, cluster_text, stub):
     async with running(small(cluster_text(1)), stub) as cluster:
         for count, machine in enumerate([stub, Visits, Visits], 1):
